@@ -61,7 +61,8 @@ def restarts(hosts: Hosts, runs: int) -> list[Row]:
 
 
 def shares(hosts: Hosts) -> list[float]:
-    """Returns the processor time of host 1 and of host 3 without their guests, in milliseconds a second."""
+    """Returns milliseconds of CPU time a second for host 1, and then for host 3: first those of all processes but QEMU,
+    and then those of corrald and its participants."""
     spent = []
     for node in (1, 3):
         pids = [*corralds(hosts.layout, node), *participants(hosts.layout, node)]
@@ -91,10 +92,10 @@ def idle(hosts: Hosts, count: int) -> list[Row]:
     time.sleep(10)
     rows, found = [], shares(hosts)
     for name, place in ((f"host with all {count} guests", 0), ("another host", 2)):
-        rows.append(Row(f"idle {name}: service, keeper and libvirtd, CPU time a second", "ms", 10, "without guests"))
+        rows.append(Row(f"idle {name}: CPU time a second that the guests add", "ms", 10))
+        rows[-1].add(found[place] - without[place])
+        rows.append(Row(f"idle {name}: CPU time a second of service, keeper and libvirtd", "ms", of="without guests"))
         rows[-1].add(found[place] - found[place + 1], beside=without[place] - without[place + 1])
-        rows.append(Row(f"idle {name}: corrald and the mount, CPU time a second", "ms", of="without guests"))
-        rows[-1].add(found[place + 1], beside=without[place + 1])
     return rows
 
 

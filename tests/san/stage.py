@@ -144,6 +144,8 @@ class Stage:
         self.began = 0  # no scenario follows
         places = [mountpoint(lun) for lun in self.writers.luns]
         self.writers.stop()
+        if self.setup.libvirt:
+            self.rig.run(1, "corral guest stop --force web")
         self.rig.run_on_nodes("\n".join(f"umount {place}" for place in places))
         for lun in self.writers.luns:
             self.system.fsck(self.array.snapshot(lun))

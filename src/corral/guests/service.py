@@ -23,7 +23,7 @@ from corral.guests.recorder import Recorder
 from corral.guests.records import NAME, OFF_PROOFS, End, Guest, Host, Records, Runner, Wanted
 from corral.guests.store import Store
 
-IDLE_S: Final = 15  # The engine takes a step after this time, or after BUSY_S while a guest is on its way.
+IDLE_S: Final = 30  # The engine takes a step after this time, or after BUSY_S while a guest is on its way.
 BUSY_S: Final = 1
 STAMP_S: Final = 0.5
 MOUNTS_S: Final = 5
@@ -31,6 +31,7 @@ STUCK_S: Final = 10  # The datastore counts as hanging after this time.
 VALID_S: Final = 60
 TRIES: Final = 20  # A change of a record is repeated so often if other hosts change it too.
 REPORTERS: Final = 2
+NOT_READ: Final = "it has not read the records yet"
 
 log = logging.getLogger("corral.guests")
 
@@ -69,7 +70,7 @@ class Service:
         self._off: dict[int, int] = {}
         self._fencing: set[int] = set()
         self.starting: set[str] = set()
-        self._error = "it has not read the records yet"
+        self._error = NOT_READ
         self._store_since: float | None = None  # The present call on the datastore began at this time.
         self._guests: tuple[status.GuestStatus, ...] = ()
         self.has_read = False
@@ -179,10 +180,13 @@ class Service:
         while True:
             is_busy, self._store_since = False, self.machine.clock()
             try:
-                is_busy = await self._step()
+                if self.store.mountpoint is None:
+                    self._error = NOT_READ
+                else:
+                    is_busy = await self._step()
             except (OSError, corral.ClusterError) as error:
                 self._error = f"it cannot use the records on {self.machine.datastore}: {error}"
-                is_busy = self.store.mountpoint is not None
+                is_busy = True
             self._store_since = None
             self._stepped.set()
             await _wait(self._due, BUSY_S if is_busy else IDLE_S)
