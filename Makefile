@@ -199,7 +199,7 @@ bench-restarts: $(STAMP)  ## the pause of 200 restarts under SQLite and fio, whi
 	$(BIN)/python -m bench.wheel restarts $(OPTIONS)
 
 bench-ha: $(STAMP)  ## the restart of protected guests, and the cost of 500 on an idle host (root; twenty minutes; OPTIONS)
-	$(BIN)/python -m bench.wheel ha $(OPTIONS)
+	$(BIN)/python -m bench.ha $(OPTIONS)
 
 bench-dlm: $(STAMP)  ## what the lock engine costs, interpreted and compiled, beside one with nothing but locks
 	$(BIN)/python -m bench.dlm
