@@ -22,6 +22,7 @@ from tests.support.plants import (
     fence_plants,
     gfs_plants,
     group_plants,
+    guest_plants,
     key_plants,
     node_plants,
     quota_plants,
@@ -89,6 +90,7 @@ PLANTS: dict[str, tuple[Callable[[pytest.MonkeyPatch], Any], str]] = {
     "gfs.records": (gfs_plants.locks_outlive_their_open_file, "GFS-17"),
     "gfs.ranges": (gfs_plants.locks_outlive_their_open_file, "GFS-17"),
     "gfs.deadlocks": (gfs_plants.search_record_locks_once, "GFS-19"),
+    "guests": (guest_plants.BY_BUG["a_stop_counts_as_a_crash"].plant, "GUEST-3"),
     "nodes.locks": (node_plants.tokens_begin_again, "SIM-1"),
 }
 

@@ -57,7 +57,8 @@ def test_the_required_libraries_are_those_that_are_imported() -> None:
     for extra, paths in extras.items():
         # The packages opentelemetry-api and libvirt-python have the modules opentelemetry and libvirt.
         packages = named(PROJECT["optional-dependencies"][extra])
-        assert imported(paths) == {name.removesuffix("_api").removesuffix("_python") for name in packages}
+        found = imported(paths) - named(PROJECT["dependencies"])
+        assert found == {name.removesuffix("_api").removesuffix("_python") for name in packages}
 
 
 def test_the_import_rule_for_click_covers_every_package_but_cli() -> None:

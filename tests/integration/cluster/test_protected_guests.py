@@ -17,7 +17,7 @@ from tests.integration.browser import DRIVER
 from tests.integration.fuse_support import needs_fuse
 from tests.integration.interrupted import MARK, what_is_left
 
-pytestmark = [needs_fuse, pytest.mark.slow, pytest.mark.root, pytest.mark.netns, pytest.mark.timeout(1200)]
+pytestmark = [*needs_fuse, pytest.mark.slow, pytest.mark.root, pytest.mark.netns, pytest.mark.timeout(1200)]
 
 
 @pytest.fixture

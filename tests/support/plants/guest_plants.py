@@ -96,3 +96,4 @@ PLANTS = (
         stories.single_outages_and_restarts_end_no_guest,
     ),
 )  # fmt: skip
+BY_BUG = {each.bug: each for each in PLANTS}

@@ -52,7 +52,7 @@ DOMAIN: Final = """\
 
 def provide_kernel(hosts: Hosts, kernel: Path) -> None:
     (hosts.datastore(1) / "kernel").write_bytes(kernel.read_bytes())
-    (hosts.datastore(1) / INITRAMFS).write_bytes(guest.initramfs(parts.find(kernel)))
+    (hosts.datastore(1) / INITRAMFS).write_bytes(guest.initramfs(parts.find(kernel, "virtio_net")))
 
 
 @final

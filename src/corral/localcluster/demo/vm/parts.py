@@ -20,7 +20,7 @@ GET_KERNEL: Final = (
     "install the package linux-image-cloud-amd64, or unpack a kernel package with `dpkg -x` "
     "and name its boot/vmlinuz-VERSION with --kernel"
 )
-DRIVERS: Final = ("virtio_pci", "virtio_blk", "virtio_net")
+DRIVERS: Final = ("virtio_pci", "virtio_blk")
 PT_INTERP: Final = 3
 
 
@@ -30,8 +30,8 @@ class Parts(NamedTuple):
     busybox: Path
 
 
-def find(kernel: Path | None = None) -> Parts:
-    """Uses the newest readable kernel in /boot if none is given. Raises ClusterError."""
+def find(kernel: Path | None = None, *drivers: str) -> Parts:
+    """Uses the newest readable kernel in /boot if none is given, and adds further `drivers`. Raises ClusterError."""
     if platform.machine() != "x86_64":
         raise ClusterError(f"the guest of the demo needs an x86_64 machine, and this one is {platform.machine()}")
     programs = {name: Path(path) for name in PACKAGES if (path := shutil.which(name))}
@@ -44,7 +44,7 @@ def find(kernel: Path | None = None) -> Parts:
     kernel = (kernel or _newest_kernel()).resolve()
     if not kernel.is_file() or not os.access(kernel, os.R_OK):
         raise ClusterError(f"the kernel {kernel} is not a readable file; {GET_KERNEL}")
-    return Parts(kernel, _modules_of(kernel), busybox)
+    return Parts(kernel, _modules_of(kernel, (*DRIVERS, *drivers)), busybox)
 
 
 def read_module(path: Path) -> bytes:
@@ -62,7 +62,7 @@ def _newest_kernel() -> Path:
     return max(kernels, key=lambda path: [int(number) for number in re.findall(r"\d+", path.name)])
 
 
-def _modules_of(kernel: Path) -> list[Path]:
+def _modules_of(kernel: Path, drivers: tuple[str, ...]) -> list[Path]:
     """Returns the drivers that ROOT/boot/vmlinuz-VERSION has not built in, each after the modules that it needs. It
     reads that order from the modules, because an unpacked package has no modules.dep."""
     version = kernel.name.removeprefix(KERNEL_PREFIX)
@@ -90,7 +90,7 @@ def _modules_of(kernel: Path) -> list[Path]:
             add(other)
         ordered.append(files[name])
 
-    for driver in DRIVERS:
+    for driver in drivers:
         add(driver)
     return ordered
 
