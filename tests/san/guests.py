@@ -21,7 +21,7 @@ XML = f"""\
 def protect(stage: Stage) -> None:
     """Follows the manual, unless an earlier scenario has done that."""
     rig = stage.rig
-    if rig.attempt(1, "corral guest list").status == 0:
+    if rig.attempt(1, "corral guest list | grep ^web").status == 0:
         return
     assert "lost=kill,grace=50" in rig.run(1, "cat /etc/fstab")
     name = json.loads(rig.run(1, "corral datastore list --json"))["datastores"][0]["name"]

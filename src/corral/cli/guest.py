@@ -6,7 +6,6 @@ from typing import TYPE_CHECKING
 
 import click
 
-from corral.base.errors import ClusterError
 from corral.cli import nodenames
 from corral.cli.commands import Commands
 from corral.cli.completion import complete_node
@@ -52,7 +51,7 @@ def list_guests(socket: str, as_json: bool) -> None:
     snapshot = asyncio.run(snapshot_at(socket))
     seen = guests_in(snapshot)
     if not seen.hosts:
-        raise ClusterError(NO_SERVICE)
+        tell(NO_SERVICE)
     if as_json:
         hosts = [status.host for status in seen.hosts.values()]
         print_json({"guests": seen.guests, "hosts": hosts, "silent": seen.silent})
