@@ -76,7 +76,7 @@ PLANTS = (
         stories.the_stop_command_outlasts_its_host,
     ),
     Plant(
-        "a_late_start_is_admitted", "GUEST-3", rules, "admitted", "start is Start.BY_SERVICE and", "False and",
+        "a_late_start_is_admitted", "GUEST-3", rules, "admitted", "start is Start.BY_SERVICE and (", "False and (",
         stories.a_late_start_does_not_undo_a_stop,
     ),
     Plant(
