@@ -212,7 +212,7 @@ class Requests:
         obstacle = f"a snapshot of it is being made or merged on {service.label(me)}"
 
         def suspended(guest: Guest) -> Guest:
-            if not guest.runner_on(me) or guest.runners_beside(me):
+            if [(each.node, each.is_up) for each in guest.runners] != [(me, True)]:
                 raise ClusterError("it does not run, or migrates; try again when it runs")
             return replace(guest, home=me, definition=replace(guest.definition, obstacle=obstacle))
 
