@@ -14,8 +14,8 @@ Invariants
     FUSE-1  Every request gets exactly one reply; FORGET, BATCH_FORGET and INTERRUPT get none.
     FUSE-2  The buffer with the data of a WRITE is not read into before its handler has ended.
     FUSE-3  No reply is sent while `may_reply` returns False, except EINTR, which reports no state of the filesystem,
-            those of coherence/barrier.py and rootstat.py, and that to a SYNCFS with nothing to do. Held replies are
-            sent in order, or become EIO by `withdraw` (see heldreplies.py).
+            those of coherence/barrier.py and rootstat.py, ENOSYS for a STATX, and that to a SYNCFS with nothing to do.
+            Held replies are sent in order, or become EIO by `withdraw` (see heldreplies.py).
     FUSE-4  Lookups and handles of a reply that the kernel did not accept are returned to the filesystem.
     FUSE-5  This thread never writes notifications (see coherence/notify.py).
     FUSE-6  The filesystem gives a file up to another node only when the kernel has applied every reply to SETATTR and
@@ -507,7 +507,7 @@ class Session:
         signalled: bool = False,
     ) -> None:
         held = self._held
-        if held is not None and self.is_serving and (held.replies or not held.may_reply()):
+        if held is not None and self.is_serving and (held.replies or not held.may_reply()) and opcode != p.STATX:
             self.ledger.requests.add(unique)
             held.hold(HeldReply(unique, opcode, node, pid, error, payload))
             if signalled:

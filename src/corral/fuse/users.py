@@ -63,6 +63,7 @@ class Use(NamedTuple):
 class Found(NamedTuple):
     uses: list[Use]
     is_complete: bool
+    has_descriptors: bool  # Only mappings can be missing.
 
 
 def search(devices: Collection[int], limit_s: float) -> Found:
@@ -71,22 +72,22 @@ def search(devices: Collection[int], limit_s: float) -> Found:
     A process that waits for a mount can hold the lock of its mappings. So the mappings come last, and the search has a
     thread that can be left behind."""
     uses: list[Use] = []
-    complete, abandoned = threading.Event(), threading.Event()
+    halfway, complete, abandoned = threading.Event(), threading.Event(), threading.Event()
 
     def run() -> None:
         pids = procfs.pids()
-        for look in (_descriptors, _mappings):
+        for look, done in ((_descriptors, halfway), (_mappings, complete)):
             for pid in pids:
                 if abandoned.is_set():
                     return
                 with suppress(OSError):  # The process has ended, or belongs to another user.
                     uses.extend(look(pid, devices))
-        complete.set()
+            done.set()
 
     threading.Thread(target=run, name="search for users", daemon=True).start()
-    is_complete = complete.wait(limit_s)
+    is_complete, has_descriptors = complete.wait(limit_s), halfway.is_set()
     abandoned.set()
-    return Found(list(uses), is_complete)
+    return Found(list(uses), is_complete, has_descriptors)
 
 
 def _descriptors(pid: int, devices: Collection[int]) -> Iterator[Use]:
@@ -190,8 +191,8 @@ def named(users: dict[int, str]) -> str:
 
 
 def openers(device: int, inodes: Sequence[int], limit_s: float = OPENERS_S) -> dict[int, list[int]]:
-    """Returns the processes that have these files open or mapped, by inode number or node id. The result is empty if
-    the search takes too long.
+    """Returns the processes that have these files open or mapped, by inode number or node id. If the time suffices
+    only for the descriptors, the result lacks the files without a known opener. With less time, it is empty.
 
     An `flock` belongs to an open file. The process that took it may have passed the descriptor on and ended, as `flock
     9` in a shell script does, and the kernel does not notify the mount."""
@@ -200,7 +201,8 @@ def openers(device: int, inodes: Sequence[int], limit_s: float = OPENERS_S) -> d
     for use in found.uses:
         if use.inode in pids and use.way not in (Way.WORKS_IN, Way.HAS_AS_ROOT):
             pids[use.inode].add(use.pid)
-    return {inode: sorted(pids[inode & INO_MASK])[:OPENERS_MAX] for inode in inodes if found.is_complete}
+    known = [inode for inode in inodes if found.is_complete or (found.has_descriptors and pids[inode & INO_MASK])]
+    return {inode: sorted(pids[inode & INO_MASK])[:OPENERS_MAX] for inode in known}
 
 
 def dependents_of_loops(connection: int) -> set[int]:

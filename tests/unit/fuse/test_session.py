@@ -411,6 +411,15 @@ async def test_replies_are_held_while_frozen_and_sent_in_order() -> None:
         assert kernel.session.statistics().held == 0
 
 
+@stepped
+async def test_the_refusal_of_statx_is_not_held() -> None:
+    """stat(1) causes this request first, and only then the GETATTR of FUSE-32."""
+    may = [True]
+    async with Kernel(MemoryFilesystem(), may_reply=lambda: may[0]) as kernel:
+        may[0] = False
+        assert await kernel.ask(p.STATX, bytes(24)) == (errno.ENOSYS, b"")
+
+
 class Killed:
     """The callers for which SIGKILL is pending, as /proc would show."""
 

@@ -3,7 +3,7 @@
 import os
 from typing import NamedTuple
 
-from corral.api.gfs import INO_MASK
+from corral.api.gfs import INO_MASK, O_DIRECT
 from corral.fuse.kernelusers import is_nfs_server, nfs_files
 from corral.fuse.restart.ledger import DEAD, FLOCKED, RECORD_LOCKED, RETIRED, Ledger
 from corral.fuse.users import PATIENCE_S, Way, dependents_of_loops, search
@@ -15,6 +15,7 @@ class Losses(NamedTuple):
 
     written: set[int]
     locked: set[int]
+    mappable: set[int]  # These were open for reading and writing, without O_DIRECT.
 
 
 class Victims(NamedTuple):
@@ -31,7 +32,7 @@ def mark_losses(ledger: Ledger) -> Losses:
 
     A program can still change the cached pages of a file that it may map. So the node id of such a file is retired, and
     other programs get a new inode of the kernel for it."""
-    losses = Losses(set(), set())
+    losses = Losses(set(), set(), set())
     for handle, node, flags in ledger.handles.rows():
         access, is_locked = flags & os.O_ACCMODE, flags & (FLOCKED | RECORD_LOCKED)
         if flags & DEAD or (access == os.O_RDONLY and not is_locked):
@@ -40,6 +41,8 @@ def mark_losses(ledger: Ledger) -> Losses:
             losses.locked.add(node & INO_MASK)
         if access != os.O_RDONLY:
             losses.written.add(node & INO_MASK)
+        if access == os.O_RDWR and not flags & O_DIRECT:
+            losses.mappable.add(node & INO_MASK)
         if access == os.O_RDWR and (known := ledger.nodes.get(node)) is not None:
             ledger.nodes.put(node, RETIRED, known[1])
         ledger.mark(handle, DEAD)
@@ -51,8 +54,13 @@ def find_victims(connection: int, losses: Losses, *, behind_loops: bool) -> Vict
     The kernel does not show which open file has a lock. `behind_loops` adds the processes that depend on a dead loop
     device. It blocks, so call it in a thread."""
     victims = Victims(set(), set(), all_processes())
+    if not any(losses):
+        return victims
+    found = search({connection}, PATIENCE_S)
+    if not found.is_complete:  # A loss must be reported also if the search has missed its mapping.
+        victims.mapped.update(losses.mappable)
     lost = {Way.READS: losses.locked, Way.WRITES: losses.locked | losses.written}
-    for use in search({connection}, PATIENCE_S).uses if any(losses) else ():
+    for use in found.uses:
         if use.way is Way.CHANGES_PAGES and use.inode in losses.written:
             victims.mapped.add(use.inode)
             victims.holders.add(use.pid)
