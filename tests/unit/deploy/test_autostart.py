@@ -1,9 +1,14 @@
 """The choice of the guests that start when a datastore comes late. The platforms are stand-ins."""
 
 import json
+import sys
+from types import SimpleNamespace
+
+import pytest
 
 from corral.deploy.adapters import autostart
 from corral.deploy.adapters.shell import Failed
+from corral.deploy.steps import boot
 
 BOOT = 1_767_268_800  # 2026-01-01 12:00:00 UTC
 OFFLINE = "unable to activate storage 'vms'"
@@ -33,6 +38,10 @@ def test_proxmox_starts_only_guests_whose_starts_have_all_failed(monkeypatch, tm
         "104": [("qmstart", OFFLINE), ("qmstart", "RUNNING")],
         "105": [("qmstart", OFFLINE), ("qmigrate", "OK")],
         "106": [("qmstart", OFFLINE)],  # The HA manager has it.
+        "107": [("qmstart", OFFLINE), ("qmrestore", "OK")],
+        "108": [("vzstart", OFFLINE), ("vzrollback", "OK")],
+        "109": [("qmstart", "received interrupt")],  # An operator has cancelled the start.
+        "110": [("vzstart", "command 'systemctl start pve-container@110' failed: interrupted by signal")],
         "": [("startall", "OK")],
     }
     listed = [{"id": guest, "type": kind, "status": status} for guest in tasks for kind, status in tasks[guest]]
@@ -59,3 +68,29 @@ def test_libvirt_goes_on_after_errors_and_leaves_guests_that_have_run(monkeypatc
     results = list(autostart.start_again(host, ["/srv/vms"], BOOT))
     assert [isinstance(each, Failed) for each in results] == [True, True, False]
     assert host.others == ["exec virsh --connect qemu:///system start --domain 'my web'"]
+
+
+def test_a_broken_pool_keeps_no_other_pool_off(monkeypatch, tmp_path):
+    monkeypatch.setattr(autostart, "QEMU_LOGS", tmp_path)
+    answers = {"pool-list": "a b", "dumpxml": "<path>/srv/vms/x</path>", "--inactive": ""}
+    host = Host(monkeypatch, ["virsh"], answers | dict.fromkeys(("start a", "refresh a"), Failed("no directory")))
+    (error,) = autostart.start_again(host, ["/srv/vms"], BOOT)
+    assert "no directory" in str(error)
+    assert [each.split()[-2:] for each in host.others] == [["pool-start", "b"], ["pool-refresh", "b"]]
+
+
+def test_proxmox_starts_nothing_while_the_guests_of_its_ha_manager_are_not_known(monkeypatch, tmp_path):
+    monkeypatch.setattr(autostart, "HA_RESOURCES", tmp_path)
+    host = Host(monkeypatch, ["pvesh"], {"tasks": json.dumps([{"id": "100", "type": "qmstart", "status": OFFLINE}])})
+    assert [type(each) for each in autostart.start_again(host, ["/srv/vms"], BOOT)] == [Failed]
+    assert host.others == []
+
+
+def test_no_further_guest_is_started_once_the_host_shuts_down(monkeypatch):
+    said = []
+    monkeypatch.setattr(autostart, "start_again", lambda *_: iter(["first", "second"]))
+    monkeypatch.setattr(boot, "_has_job", lambda *_: bool(said))
+    monkeypatch.setattr(boot, "time", SimpleNamespace(sleep=lambda seconds: seconds and sys.exit()))
+    with pytest.raises(SystemExit):  # systemd ends the unit while it waits.
+        boot._start_guests(["/srv/vms"], BOOT, said.append)
+    assert said == ["first"]

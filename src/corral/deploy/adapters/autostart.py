@@ -1,8 +1,8 @@
 """Repeats the starts that libvirt and Proxmox VE have tried in vain at the boot, when a datastore has come late.
 
 A guest is started if it is set to start at boot, a start of it has failed since the boot, and nothing else has started,
-stopped or moved it since. The logs of the two platforms show that. The disks of a guest are not examined, because they
-may be behind links, pools or backing files. A guest that still lacks a datastore only fails again.
+stopped, moved or restored it since. The logs of the two platforms show that. The disks of a guest are not examined,
+because they may be behind links, pools or backing files. A guest that still lacks a datastore only fails again.
 """
 
 import re
@@ -26,7 +26,10 @@ TASKS_MAX: Final = 100_000
 # libvirt logs each end of a guest with the time in UTC. The reason `failed` stands for a start that has failed.
 _END: Final = re.compile(r"^([-\d]{10} [:\d]{8})\S*: shutting down, reason=(\S+)$", re.MULTILINE)
 _STARTS: Final = ("qmstart", "vzstart")
-_DECISIONS: Final = ("start", "stop", "shutdown", "suspend", "migrate", "destroy")  # The types of tasks end so.
+# The types of tasks end with these words.
+_DECISIONS: Final = ("start", "stop", "shutdown", "suspend", "migrate", "destroy", "restore", "rollback")
+# A task with such a status has succeeded, is running, or was cancelled by an operator.
+_NO_FAILURE: Final = re.compile(r"|OK|RUNNING|WARNINGS: \d+|.*(received interrupt|interrupted by signal)")
 
 
 class _Task(msgspec.Struct):
@@ -36,7 +39,7 @@ class _Task(msgspec.Struct):
 
     @property
     def is_failed_start(self) -> bool:
-        return self.type in _STARTS and not re.fullmatch(r"|OK|RUNNING|WARNINGS: \d+", self.status)
+        return self.type in _STARTS and not _NO_FAILURE.fullmatch(self.status)
 
 
 def start_again(shell: Shell, places: Sequence[str], since: float) -> Iterator[str | Failed]:
@@ -55,21 +58,29 @@ def start_again(shell: Shell, places: Sequence[str], since: float) -> Iterator[s
 
 
 def _text(path: Path) -> str:
-    with suppress(FileNotFoundError):
+    try:
         return path.read_text(errors="replace")
-    return ""
+    except FileNotFoundError:
+        return ""
+    except OSError as error:
+        raise Failed(f"{path} cannot be read ({error.strerror})") from None
 
 
 def _libvirt(shell: Shell, places: Sequence[str], since: float) -> Iterator[str | Failed]:
     def virsh(*words: str) -> str:
         return shell.run(shlex.join(["exec", "virsh", "--connect", "qemu:///system", *words]), seconds=ASK_SECONDS)
 
+    pools = []
     with suppress(Failed):  # A libvirt may have no driver for storage.
-        for pool in virsh("pool-list", "--all", "--autostart", "--uuid").split():
+        pools = virsh("pool-list", "--all", "--autostart", "--uuid").split()
+    for pool in pools:
+        try:
             if any(re.search(f"<path>{re.escape(place)}[/<]", virsh("pool-dumpxml", pool)) for place in places):
                 with suppress(Failed):  # A pool on the mount point itself is active, and has seen no files.
                     virsh("pool-start", pool)
                 virsh("pool-refresh", pool)
+        except Failed as error:
+            yield Failed(f"the pool {pool} does not start ({error})")
     booted = time.strftime("%Y-%m-%d %H:%M:%S", time.gmtime(since))
     for name in filter(None, virsh("list", "--inactive", "--autostart", "--name").split("\n")):
         if {reason for at, reason in _END.findall(_text(QEMU_LOGS / f"{name}.log")) if at >= booted} == {"failed"}:

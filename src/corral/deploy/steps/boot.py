@@ -107,8 +107,7 @@ def serve(seconds: float, tell: Callable[[str], None]) -> None:
     systemd.notify("READY=1")
     while missing:
         report(f"only the guests on {', '.join(missing)} still wait, and start after the mount")
-        # A start that is under way may still fail, and no guest may start during a shutdown.
-        while (left := [each for each in _missing() if each in missing]) == missing or _has_job(*fstab.GUEST_UNITS):
+        while (left := [each for each in _missing() if each in missing]) == missing:
             time.sleep(LOOK_SECONDS)
         mounted = {each.path for each in mounts()}
         if late := [place for place in missing if place in mounted and place not in left]:
@@ -118,12 +117,21 @@ def serve(seconds: float, tell: Callable[[str], None]) -> None:
     report("no datastore is missing")
 
 
+def _await_platforms() -> None:
+    """Waits while systemd starts or stops the guests. A start that is under way may still fail, and no guest may start
+    during a shutdown."""
+    while _has_job(*fstab.GUEST_UNITS, "shutdown.target"):
+        time.sleep(LOOK_SECONDS)
+
+
 def _start_guests(places: Sequence[str], since: float, tell: Callable[[str], None]) -> None:
     for attempt in range(TRIES):
         time.sleep(RETRY_SECONDS * bool(attempt))
+        _await_platforms()
         has_failed = False
         for result in autostart.start_again(Here(), places, since):
             tell(str(result))
             has_failed |= isinstance(result, Failed)
+            _await_platforms()
         if not has_failed:
             return
