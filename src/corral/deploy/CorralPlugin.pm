@@ -225,7 +225,9 @@ my sub lines_of {
 # Returns the programs on all hosts that have an image open. The guest is left out, because Proxmox stops it: its QEMU,
 # its TPM and its storage daemon, or the loop device of its container. A missing answer is only a warning.
 my sub other_openers {
-    my ($image, $vmid) = @_;
+    my ($image, $owner) = @_;
+    # A guest may use a disk of another one, which Proxmox does not stop. Only the title of the task names the guest.
+    my $vmid = $0 =~ /:(?:qm|vz)rollback:(\d+):/ ? $1 : $owner;
     my ($output, $errors) = ('', '');
     my %readers = (outfunc => sub { $output .= shift }, errfunc => sub { $errors .= shift() . ' ' });
     my $found = eval {

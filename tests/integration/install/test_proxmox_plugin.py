@@ -22,6 +22,7 @@ CORRAL = Path(sys.executable).with_name("corral")
 DISK = "100/vm-100-disk-0.raw"
 DISKS = [DISK, "100/vm-100-disk-1.raw"]
 LOCKED = "the guest is locked"
+TASK = "task UPID:alpha:0000ABCD:0012F00D:69566A40:qmrollback:{guest}:root@pam:"
 SIZE = 4 << 20
 
 pytestmark = [
@@ -172,8 +173,9 @@ def test_a_rollback_is_refused_for_all_disks_unless_the_opener_is_the_guest(chan
     with (one.images / DISKS[1]).open("rb"):
         assert f"(pid {os.getpid()}) on node1; stop that first" in other.roll_back(DISKS, "before")
         assert "on node1" in other.roll_back(DISKS[1:], "before", PID_FILES=str(one.pid_files))
+        assert "on node1" in one.roll_back(DISKS[1:], "before", title=TASK.format(guest=101))  # It shares the disk.
         assert (one.contents(), one.files()) == (NEW, files)
-        assert one.roll_back(DISKS, "before") == ""
+        assert one.roll_back(DISKS, "before", title=TASK.format(guest=100)) == ""
     (one.pid_files / "100.swtpm.pid").unlink()
     assert (other.contents(), one.files()) == (OLD, files)
 

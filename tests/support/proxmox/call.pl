@@ -14,6 +14,7 @@ $PVE::Storage::API = $api;
 require $plugin;
 my $json = JSON::PP->new->allow_nonref;
 $settings = $json->decode($settings);
+$0 = delete $settings->{title} // $0;
 ${ $PVE::Storage::Custom::CorralPlugin::{$_} } = $settings->{$_} for keys %$settings;
 my @arguments = $json->decode($arguments)->@*;
 my $function = PVE::Storage->can($name);

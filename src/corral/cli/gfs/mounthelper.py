@@ -11,13 +11,15 @@ import click
 
 from corral.base.errors import ClusterError
 from corral.cli.output import print_lines
-from corral.deploy.adapters import probe
+from corral.deploy.adapters import platforms, probe
+from corral.deploy.adapters.shell import Here
 from corral.deploy.adapters.units import PIP, notes_for_later_pythons
 from corral.mount import resourceagent
 from corral.mount.helpers import helpers
 from corral.real.atomic import write_file
 
 PLUGIN: Final = Path(probe.PLUGIN)
+RELOAD_SECONDS: Final = 30
 
 
 @click.command()
@@ -48,13 +50,17 @@ def install_mount_helper(directory: Path, agents: Path) -> None:
         texts[PLUGIN] = files("corral.deploy").joinpath(PLUGIN.name).read_text()
     if sys.prefix == PIP:
         texts |= notes_for_later_pythons(Path(PIP), sys.version_info.minor)
+    had_plugin = PLUGIN.exists()
     written = [place for place, text in texts.items() if _replace(place, text)]
     named = [place.name for place in written if place.parent == directory]
     if named:  # no message without a change, because the unit of corrald calls this at each start
         print_lines(f"{', '.join(named)} are in {directory}; try: mount -t corral DEVICE DIRECTORY")
     if agents / resourceagent.PLACE in written:
         print_lines("Pacemaker has the resource agent ocf:corral:mount")
-    if PLUGIN in written:
+    if PLUGIN in written and had_plugin:
+        Here().run(platforms.loading_plugin(), seconds=RELOAD_SECONDS)
+        print_lines("The services of Proxmox VE are loading the changed storage plugin")
+    elif PLUGIN in written:
         print_lines("Proxmox VE has the storage type corral when its services have restarted")
 
 

@@ -90,11 +90,16 @@ def preparation(platform: Platform, datastores: Sequence[DatastoreConfig], corra
         if not proxmox.has_plugin:
             lines.append(f"{shlex.quote(corral)} install-mount-helper")
         if not proxmox.has_plugin or not any(_storage_of(proxmox, each) for each in datastores):
-            lines.append(_restart("try-reload-or-restart", LOADING_PLUGINS))
+            lines.append(loading_plugin())
     if places and platform.libvirt is not None:
         lines += ["setsebool -P virt_use_fusefs on"] * platform.selinux_denies
         lines += _libvirt_lines(platform.libvirt, places)
     return "".join(f"{line}\n" for line in lines)
+
+
+def loading_plugin() -> str:
+    """Returns the script that makes the running daemons of Proxmox load the plugin. Their guests and tasks go on."""
+    return _restart("try-reload-or-restart", LOADING_PLUGINS)
 
 
 def _libvirt_lines(libvirt: Libvirt, places: Sequence[str]) -> list[str]:
