@@ -144,6 +144,24 @@ def test_a_mount_that_may_still_write_does_not_count_as_unmounted(monkeypatch, s
         luns.wait_unmounted(hosts_that(None), "", "vms")
 
 
+def test_a_host_that_does_not_answer_counts_neither_as_unmounted_nor_as_mounted(monkeypatch):
+    report(monkeypatch)
+    del luns.snapshot_at.return_value.known[2]
+    with pytest.raises(ClusterError, match="n2 to unmount"):
+        luns.wait_unmounted(hosts_that(None), "", "vms")
+    with pytest.raises(ClusterError, match="the filesystems on n2"):
+        luns.wait_lines_mounted(hosts_that(None), "", 0)
+
+
+def test_a_busy_host_is_asked_again_for_its_mounts(monkeypatch):
+    busy, answered = (Mock(condition=Mock(mounts_error=error)) for error in ("it takes too long", ""))
+    monkeypatch.setattr(member, "answer_to", Mock(side_effect=[busy, answered, busy]))
+    assert member.mounts_of("") is answered.condition.mounts
+    monkeypatch.setattr(member, "ANSWER_SECONDS", 0)
+    with pytest.raises(ClusterError, match="not known: it takes too long"):
+        member.mounts_of("")
+
+
 def test_a_detached_mount_is_found_before_the_first_change(monkeypatch):
     report(monkeypatch, mount_of("vms", MountState.DETACHED))
     assert "still serves its open files" in member.users("", "vms")[0]

@@ -36,10 +36,10 @@ from corral.deploy.steps.requests import (
     Rescan,
     Withdraw,
 )
-from corral.deploy.waiting import Tell, wait_configured, wait_until, why_inactive
+from corral.deploy.waiting import Tell, Wait, wait_configured, wait_until, why_inactive
 from corral.gfs.disk.superblock import lock_table
 from corral.ipc.condition import MountCondition
-from corral.monitor.snapshot import Snapshot, snapshot_at
+from corral.monitor.snapshot import snapshot_at
 from corral.monitor.status import mounts_in
 
 IN_USE: Final = "End these programs and guests first"
@@ -57,19 +57,24 @@ def with_stopped(config: ClusterConfig, name: str, *, stopped: bool) -> ClusterC
 @final
 class Datastores:
     """The commands for the datastores of one cluster. All raise ClusterError, and return a sentence with their
-    result. The constructor waits for an active view."""
+    result. The constructor waits for an active view, and for an answer of each member."""
 
     def __init__(self, site: Site, tell: Tell, seconds: float) -> None:
         self._site = site
         self._tell = tell
         self._seconds = seconds
-        wait_until(lambda: why_inactive(self._look().membership), tell, seconds)
-        self._snapshot = self._look()
+        wait_until(self._look, tell, seconds)
         self._config = changing.current(site.socket())
         site.follow(self._config)
 
-    def _look(self) -> Snapshot:
-        return asyncio.run(snapshot_at(self._site.socket()))
+    def _look(self) -> Wait | None:
+        """Asks all members for their state. A busy one may not answer the first time."""
+        self._snapshot = asyncio.run(snapshot_at(self._site.socket()))
+        status = self._snapshot.membership
+        silent = next((node for node in status.members if node not in self._snapshot.known), None)
+        return why_inactive(status) or (
+            None if silent is None else (silent, f"node {silent} to answer; {luns.SEE_HEALTH}")
+        )
 
     # -- add
 
@@ -217,9 +222,7 @@ class Datastores:
         """Returns the machines of the members that are no witnesses."""
         members = self._snapshot.membership.members
         for node in members:
-            state = self._snapshot.known.get(node)
-            if state is None:
-                raise ClusterError(f"node {label_of(self._config, node)} does not answer; `corral health` shows more")
+            state = self._snapshot.known[node]
             if state.condition is None or state.condition.installation.mtus is None:
                 raise ClusterError(
                     f"node {label_of(self._config, node)} has {Capability.DATASTORES.lacking}; upgrade it"

@@ -45,7 +45,7 @@ from corral.monitor.status import mounts_in
 
 MOUNT: Final = "mount it, now and at each boot"
 SEE_HEALTH: Final = "`corral health` shows more"
-REPORT_SECONDS: Final = 10.0  # A host reports a mount that has started or ended within this time.
+REPORT_SECONDS: Final = 30.0  # A busy host reports a mount that has started or ended within this time.
 
 
 def with_datastore(config: ClusterConfig, datastore: DatastoreConfig) -> ClusterConfig:
@@ -193,8 +193,9 @@ def wait_unmounted(hosts: Hosts[Host], socket: str, name: str) -> None:
     """Raises ClusterError if one of these hosts still reports a mount that may write, such as one after `umount -l`."""
 
     def remaining() -> Wait | None:
-        own = [(node, each) for node, each in _reported(hosts, socket) if each.filesystem == name]
-        late = hosts.only(*(node for node, each in own if each.served or each.state is MountState.STARTING))
+        reported, silent = _reported(hosts, socket)
+        own = [(node, each) for node, each in reported if each.filesystem == name]
+        late = hosts.only(*silent, *(node for node, each in own if each.served or each.state is MountState.STARTING))
         return (name, f"{late} to unmount the datastore {name}; {SEE_HEALTH}") if late.nodes else None
 
     wait_until(remaining, hosts.tell, REPORT_SECONDS)
@@ -204,8 +205,9 @@ def wait_lines_mounted(hosts: Hosts[Host], socket: str, seconds: float) -> None:
     """Raises ClusterError if one of these hosts still reports a line of /etc/fstab without a working mount."""
 
     def lacking() -> Wait | None:
-        late: dict[str, list[NodeId]] = {}
-        for node, each in _reported(hosts, socket):
+        reported, silent = _reported(hosts, socket)
+        late = {"the filesystems": silent} if silent else {}
+        for node, each in reported:
             if each.in_fstab and not is_usable(each):
                 late.setdefault(each.mountpoint, []).append(node)
         places = " and ".join(f"{place} on {hosts.only(*nodes)}" for place, nodes in late.items())
@@ -214,6 +216,8 @@ def wait_lines_mounted(hosts: Hosts[Host], socket: str, seconds: float) -> None:
     wait_until(lacking, hosts.tell, seconds)
 
 
-def _reported(hosts: Hosts[Host], socket: str) -> list[tuple[NodeId, MountCondition]]:
+def _reported(hosts: Hosts[Host], socket: str) -> tuple[list[tuple[NodeId, MountCondition]], list[NodeId]]:
+    """Returns the mounts of these hosts, and the hosts that have not answered."""
     states = asyncio.run(snapshot_at(socket)).known
-    return [(node, each) for node in hosts.nodes if node in states for each in mounts_in(states[node]) or ()]
+    mounts = [(node, each) for node in hosts.nodes if node in states for each in mounts_in(states[node]) or ()]
+    return mounts, [node for node in hosts.nodes if node not in states]

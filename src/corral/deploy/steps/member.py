@@ -43,13 +43,19 @@ from corral.real.atomic import write_file
 LEAVE_SECONDS: Final = 300.0
 SETTLE_SECONDS: Final = 60.0
 MOUNT_SECONDS: Final = 300.0
+ANSWER_SECONDS: Final = 30.0
+LOOK_SECONDS: Final = 0.2
 
 
 def mounts_of(socket: str) -> tuple[MountCondition, ...]:
-    condition = answer_to(NODE_STATE, socket).condition
-    if condition is None or condition.mounts_error:
-        reason = "its corrald is too old; upgrade it" if condition is None else condition.mounts_error
-        raise ClusterError(f"the mounts of the node are not known: {reason}")
+    """corrald answers within a second, and on a busy host it may not have read the mounts by then. So this asks again
+    for up to ANSWER_SECONDS. Raises ClusterError."""
+    deadline = time.monotonic() + ANSWER_SECONDS
+    while (condition := answer_to(NODE_STATE, socket).condition) is None or condition.mounts_error:
+        if condition is None or time.monotonic() > deadline:
+            reason = "its corrald is too old; upgrade it" if condition is None else condition.mounts_error
+            raise ClusterError(f"the mounts of the node are not known: {reason}")
+        time.sleep(LOOK_SECONDS)
     return condition.mounts
 
 
@@ -206,7 +212,7 @@ def settled(socket: str, mountpoint: str = "") -> tuple[MountCondition, ...]:
         ]
         if not starting or time.monotonic() > deadline:
             return mounts
-        time.sleep(0.2)
+        time.sleep(LOOK_SECONDS)
 
 
 def note_of(socket: str) -> Path:
