@@ -2,6 +2,7 @@
 
 import os
 import re
+import zlib
 from collections.abc import Sequence
 from typing import Annotated, Final
 
@@ -70,6 +71,11 @@ class DatastoreConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True, o
     @property
     def mountpoint(self) -> str:
         return self.mount or f"/srv/{self.name}"
+
+    @property
+    def checksum(self) -> str:
+        """Tells this table from an earlier one. A stop or a start does not change it."""
+        return f"{zlib.crc32(msgspec.json.encode(msgspec.structs.replace(self, stopped=False))):08x}"
 
     @property
     def storage_paths(self) -> tuple[str, str]:

@@ -7,12 +7,9 @@ datastore is a comment that begins with STOPPED, so it keeps those edits too.
 
 import os
 import re
-import zlib
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
-
-import msgspec
 
 from corral.base.errors import ClusterError
 from corral.base.hostmounts import split_options
@@ -90,8 +87,8 @@ def datastores_of(config: ClusterConfig, node: NodeId) -> Sequence[DatastoreConf
 
 
 def mark_of(datastore: DatastoreConfig) -> str:
-    """Returns the option that marks the line of a datastore. A stop or a start does not change it."""
-    return f"{MARK}{zlib.crc32(msgspec.json.encode(msgspec.structs.replace(datastore, stopped=False))):08x}"
+    """Returns the option that marks the line of a datastore."""
+    return MARK + datastore.checksum
 
 
 def has_exactly(text: str, datastores: Sequence[DatastoreConfig]) -> bool:

@@ -189,6 +189,8 @@ class AttachedDatastore(msgspec.Struct, frozen=True, array_like=True, gc=False):
     name: str
     mountpoint: str
     stopped: bool = False
+    device: str = ""
+    checksum: str = ""  # The line in /etc/fstab that was made from this table has it.
 
 
 class Attached(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=32):

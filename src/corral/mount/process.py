@@ -44,7 +44,7 @@ from corral.mount.handover import HandOver
 from corral.mount.imagereport import ImageReporter
 from corral.mount.lunreport import LunWatch
 from corral.mount.options import MountOptions
-from corral.mount.places import is_place_of
+from corral.mount.places import is_device_of, is_place_of
 from corral.mount.remounting import show_options
 from corral.mount.report import MountReporter, sync_of
 from corral.mount.result import MountResult
@@ -139,7 +139,8 @@ async def serve(
     participant.disk = mounted_disk(device)
     volume_options = _volume_options(options, withdrawn)
     continues = succession is not None and succession.is_planned
-    datastore = DatastoreCheck(participant, partial(is_place_of, socket, mountpoint), continues=continues)
+    is_here, is_its_device = partial(is_place_of, socket, mountpoint), partial(is_device_of, device)
+    datastore = DatastoreCheck(participant, is_here, is_its_device, continues=continues)
     native = NativeMount(
         world, participant, disk, volume_options, succeeds=succession is not None, lockproto=options.lockproto,
         datastore=datastore,

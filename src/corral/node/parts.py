@@ -208,6 +208,8 @@ class NodeParts:
             transport_settings=self.config.comm.settings if member else {},
             lockproto=self.config.lockproto if member else {},
             datastores=tuple(
-                AttachedDatastore(each.name, each.mountpoint, each.stopped) for each in self.config.datastores if member
+                AttachedDatastore(each.name, each.mountpoint, each.stopped, each.device, each.checksum)
+                for each in self.config.datastores
+                if member
             ),
         )

@@ -73,6 +73,10 @@ def test_only_the_place_of_a_datastore_refuses_the_wrong_lun() -> None:
             with no_trace(cluster):
                 cluster.begin_mount(1)
                 assert words in await refusal(cluster, 1)
+        await configure(cluster, replace(HOME, device="/dev/replacement"))
+        with no_trace(cluster):
+            cluster.begin_mount(1)
+            assert "is on /dev/replacement now" in await refusal(cluster, 1)
         name_cluster(cluster, OTHER)
         await cluster.mount(2)  # by hand, at another place
         await configure(cluster, HOME)

@@ -98,6 +98,7 @@ class MountsByHand(Cluster):
             check = DatastoreCheck(
                 participant,
                 lambda datastore: datastore.mountpoint == self.places.get(number),
+                lambda datastore: datastore.device == "/dev/sdb",
                 continues=number in self.continuing,
             )
             lockproto = self.lockprotos.get(number, DEFAULT)

@@ -88,8 +88,8 @@ def _follow_lines(socket: str, node: NodeId) -> dict[str, str]:
 
 
 def _has_former_lun(datastore: DatastoreConfig) -> bool:
-    """Returns whether the line of the datastore is from an earlier table with another LUN. A host that was away may
-    have mounted that line at its boot, and the name on that LUN does not show the mistake."""
+    """Returns whether the line of the datastore is from an earlier table with another LUN. A mount of that line may
+    still run, or wait for its device."""
     return os.path.exists(datastore.device) and any(
         each.mark not in ("", fstab.mark_of(datastore))
         and os.path.realpath(each.device) != os.path.realpath(datastore.device)

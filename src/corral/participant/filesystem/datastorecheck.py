@@ -1,7 +1,7 @@
 """The check that the mount of a datastore has the right LUN, and may begin (docs/internals/design/disk.md).
 
-HOST-9  A mount of a datastore does not begin on a LUN that names another cluster or has another name, nor while the
-        datastore is stopped. If that is so when its node becomes active, it writes nothing and causes no key.
+HOST-9  A mount of a datastore does not begin on a LUN that names another cluster, has another name or was replaced, nor
+        while the datastore is stopped. If that is so when its node becomes active, it writes nothing and causes no key.
 """
 
 from collections.abc import Callable
@@ -19,14 +19,21 @@ from corral.participant.participant import Participant
 
 @final
 class DatastoreCheck:
-    """`is_here(datastore)` returns whether the mount is at the place of that datastore. A mount that `continues` one
-    that was handed over has programs already, so only another cluster is a reason to refuse it."""
+    """`is_here(datastore)` returns whether the mount is at the place of that datastore, and `is_its_device` whether it
+    has the device of that datastore. A mount that `continues` one that was handed over has programs already, so only
+    another cluster is a reason to refuse it."""
 
     def __init__(
-        self, participant: Participant, is_here: Callable[[AttachedDatastore], bool], *, continues: bool = False
+        self,
+        participant: Participant,
+        is_here: Callable[[AttachedDatastore], bool],
+        is_its_device: Callable[[AttachedDatastore], bool] = lambda _: True,
+        *,
+        continues: bool = False,
     ) -> None:
         self._participant: Final = participant
         self._is_here: Final = is_here
+        self._is_its_device: Final = is_its_device
         self._continues: Final = continues
         self._name = ""  # This is the datastore that was at this place last, if there was one.
 
@@ -53,6 +60,10 @@ class DatastoreCheck:
             )
         if datastore.stopped:
             raise MountRefused(f"the datastore {name} is stopped; `corral datastore start {name}` mounts it again")
+        if not self._is_its_device(datastore):
+            raise MountRefused(
+                f"the datastore {name} is on {datastore.device} now; `corral datastore start {name}` mounts that LUN"
+            )
 
     async def _verify_lun(self, device: Device, superblock: Superblock) -> AttachedDatastore | None:
         """Checks the name and the cluster of the LUN, and returns the datastore that is at this place now."""
