@@ -161,6 +161,10 @@ def add_label(path: Path, *, overwrite: bool) -> bool:
         raise ClusterError(f"{path} gets no label: {reason}") from None
 
 
+class Reserved(ClusterError):
+    """A device refuses the writes of this host, which has no key there."""
+
+
 def set_cluster(path: Path, cluster: str) -> None:
     """Records on a filesystem, which may be mounted, that it is a datastore of the cluster with this uuid. An empty
     `cluster` removes the record. It waits at most IDENTITY_SECONDS for the device. Raises ClusterError."""
@@ -176,6 +180,7 @@ def set_cluster(path: Path, cluster: str) -> None:
             with suppress(TimeoutError):  # Only the storage can end a transfer that hangs.
                 await asyncio.wait_for(world.close(), IDENTITY_SECONDS / 10)
 
+    failure = ClusterError
     try:
         asyncio.run(body())
         return
@@ -184,10 +189,10 @@ def set_cluster(path: Path, cluster: str) -> None:
     except OSError as error:
         reason = error.strerror or f"it has not answered for {IDENTITY_SECONDS:.0f} s"
         if error.errno == EBADE:
-            reason = reserved(str(path))
+            failure, reason = Reserved, reserved(str(path))
         elif error.errno != EEXIST:
             reason += "; check the connection to the LUN and that it is writable, and repeat the command"
-    raise ClusterError(f"the cluster of {path} cannot be {'recorded' if cluster else 'removed'}: {reason}")
+    raise failure(f"the cluster of {path} cannot be {'recorded' if cluster else 'removed'}: {reason}")
 
 
 def grow(path: Path, size: int | None, *, dry_run: bool, tell: Tell) -> Growth:

@@ -2,12 +2,14 @@
 ones, on two hosts that are directories."""
 
 import asyncio
+import errno
 import hashlib
 import os
 import shutil
 import struct
 import threading
 import zlib
+from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 from typing import NamedTuple
@@ -83,6 +85,13 @@ def mounted_by(cluster):
     return mount
 
 
+def later_version(path):
+    block = bytearray(path.read_bytes()[SUPERBLOCK_AT * BLOCK :][:BLOCK])
+    fields = fmt.SUPER.read(block, fmt.HEADER_SIZE)
+    fmt.SUPER.pack_into(block, fmt.HEADER_SIZE, *(fields | {"incompatible": 1 << 29}).values())
+    written(SUPERBLOCK_AT * BLOCK, fmt.seal(block, fmt.SUPERBLOCK, SUPERBLOCK_AT, 1))(path)
+
+
 def lvm_label():
     """pvcreate writes zeros over the first four sectors, and its label into the second one."""
     rest = (struct.pack("<I", 32) + b"LVM2 001" + b"a" * 32).ljust(492, b"\0")
@@ -145,6 +154,10 @@ CASES = {
     ),
     "another cluster's, mounted": never(
         Kind.OTHER_CLUSTER, "has not unmounted", filesystem("work:vms"), mounted_by(THEIRS)
+    ),
+    "a later version's": foreign("another version of corral", VMS, later_version, kind=Kind.OTHER_CLUSTER),
+    "a later version's, mounted": never(
+        Kind.OTHER_CLUSTER, "has not unmounted", VMS, mounted_by(THEIRS), later_version
     ),
     "a cluster of the same name": Case((filesystem("home:vms", THEIRS),), Kind.OTHER_CLUSTER, "keep", "keep"),
     "a cluster of the same name, mounted": never(
@@ -230,6 +243,16 @@ def test_start_takes_only_its_own_lun(tmp_path, name):
     site = Site(tmp_path, CASES[name].content)
     result = site.outcome(lambda: site.hosts[1].perform(Own(str(site.image), "home:vms", OURS)))
     assert (result == "keep") == (CASES[name].kind is Kind.OURS and CASES[name].plain == "keep")
+
+
+@pytest.mark.parametrize("named", ["", THEIRS])
+def test_a_reserved_lun_that_names_no_cluster_gets_its_name_after_the_mount(tmp_path, monkeypatch, named):
+    site = Site(tmp_path, [filesystem("home:vms", named)])
+    monkeypatch.setattr(images.tuning, "set_cluster", AsyncMock(side_effect=OSError(errno.EBADE, "conflict")))
+    with pytest.raises(ClusterError, match="cannot be recorded") if named else nullcontext():
+        Lun(site.hosts, CONFIG, site.datastore, "AGAIN").prepare(adopt=True)
+    with pytest.raises(images.Reserved):
+        site.hosts[1].perform(Own(str(site.image), "home:vms", OURS, adopt=True))
 
 
 @pytest.fixture

@@ -104,7 +104,8 @@ class Datastores:
         if known is not None and known.stopped:
             raise ConfigurationError(f"the datastore {known.name} is stopped: corral datastore start {known.name}")
         if known is not None:
-            return replace(known, device=wanted.device, options=wanted.options or known.options)
+            guests = known.guests and wanted.guests
+            return replace(known, device=wanted.device, options=wanted.options or known.options, guests=guests)
         places = [each.mountpoint for _, each in self._mounts(wanted.name) if each.in_fstab]
         wanted = replace(wanted, mount=wanted.mount or min(places, default=""))
         with_datastore(self._config, wanted)
@@ -142,7 +143,7 @@ class Datastores:
 
     def start(self, name: str) -> str:
         datastore, hosts = replace(self._configured(name), stopped=False), self._current_members()
-        own = Own(datastore.device, table_of(self._config, datastore), self._config.uuid)
+        own = Own(datastore.device, table_of(self._config, datastore), self._config.uuid, may_wait=True)
         hosts.perform_on_one("check the LUN", own)
         self._change(lambda now: with_stopped(now, name, stopped=False), f"start the datastore {name}")
         return self._mount(hosts, datastore)

@@ -6,6 +6,7 @@ HOST-8  A command reports a datastore as mounted on a host only after it has rea
 
 import asyncio
 import os
+import re
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Final, final
@@ -44,7 +45,9 @@ from corral.monitor.snapshot import snapshot_at
 from corral.monitor.status import mounts_in
 
 MOUNT: Final = "mount it, now and at each boot"
+NAME: Final = "name the cluster on the LUN"
 SEE_HEALTH: Final = "`corral health` shows more"
+OF_THE_KERNEL: Final = re.compile(r"/dev/(sd|vd|xvd|nvme|dm-)\w+")  # These names follow the order of discovery.
 REPORT_SECONDS: Final = 30.0  # A busy host reports a mount that has started or ended within this time.
 
 
@@ -93,15 +96,18 @@ class Lun:
         }
         for line in _grouped(warnings):
             hosts.tell(f"warning: {line}")
+        if OF_THE_KERNEL.fullmatch(device):
+            hosts.tell(
+                f"warning: {device} has no name in /dev/disk/by-id that all hosts share. If a boot gives its name to "
+                "another disk, the mount is refused; give the LUN a serial number, or a name by a rule of udev"
+            )
 
     def prepare(self, *, adopt: bool) -> None:
         """Makes the filesystem if that was decided, and lets the LUN name the cluster."""
         table = table_of(self._config, self.datastore)
         if self.decision is Decision.FORMAT:
             self._format(table)
-        self.hosts.perform_on_one(
-            "name the cluster on the LUN", Own(self.datastore.device, table, self._config.uuid, adopt)
-        )
+        self.hosts.perform_on_one(NAME, Own(self.datastore.device, table, self._config.uuid, adopt, may_wait=True))
 
     def _format(self, table: str) -> None:
         hosts, datastore, first = self.hosts, self.datastore, self.hosts.nodes[0]
@@ -166,9 +172,11 @@ def mount(hosts: Hosts[Host], socket: str, config: ClusterConfig, datastore: Dat
         with failures.collecting():
             wait_mounted(serving, socket, datastore.name)
     mounted = mounted_on(socket, datastore.name)
+    writers = serving.where(mounted.__contains__)
     with failures.collecting():
-        publishing = serving.where(mounted.__contains__).first
-        publishing.perform("add the storage to Proxmox VE", Publish(datastore), quiet=True)
+        writers.perform_on_one(NAME, Own(datastore.device, table_of(config, datastore), config.uuid))
+    with failures.collecting():
+        writers.first.perform("add the storage to Proxmox VE", Publish(datastore), quiet=True)
     result = f"the datastore {datastore.name} on {datastore.device} is mounted on {len(mounted)} of {nodes} hosts"
     failures.refuse(result)
     return result

@@ -22,7 +22,7 @@ from corral.config.datastores import DatastoreConfig
 from corral.config.schema import ClusterConfig
 from corral.deploy.disks.samples import Sample
 from corral.gfs.disk import superblock
-from corral.gfs.disk.format import BLOCK, CLAIM_AT, OWNER_AT, SUPERBLOCK_AT, BlockDamaged
+from corral.gfs.disk.format import BLOCK, CLAIM_AT, HEADER_SIZE, OWNER_AT, OWNER_HEAD, SUPERBLOCK_AT, BlockDamaged
 from corral.gfs.disk.identity import cluster_in
 from corral.gfs.disk.owner import Writer, record_in
 from corral.gfs.tools.label import FIRST_BLOCKS, has_label, has_other_data
@@ -88,18 +88,23 @@ def judge(sample: Sample, name: str = "", uuid: str = "") -> Judgement:
     try:
         found, is_sound = _superblock(sample)
     except superblock.MountRefused:
-        return Judgement(Kind.OTHER_CLUSTER, foreign="a filesystem of another version of corral")
+        writer = _writer(sample, OWNER_HEAD.unpack_from(sample.block(OWNER_AT), HEADER_SIZE)[0])
+        return Judgement(Kind.OTHER_CLUSTER, writer=writer, foreign="a filesystem of another version of corral")
     foreign = _foreign(sample, has_filesystem=found is not None)
     if found is None:
         return Judgement(Kind.FOREIGN if foreign else Kind.EMPTY, foreign=foreign)
-    record = record_in(sample.block(OWNER_AT), found.uuid)
-    writer = record.writer if record.is_open else None
+    writer = _writer(sample, found.uuid)
     judged = Judgement(Kind.MIXED, found.table, is_sound, cluster_in(sample.head, found.uuid), writer, foreign)
     if foreign:
         return judged
     if found.cluster != name or judged.names_other(uuid) or (writer is not None and not judged.is_open_in(uuid)):
         return judged._replace(kind=Kind.OTHER_CLUSTER)
     return judged._replace(kind=Kind.OURS if is_sound else Kind.DAMAGED)
+
+
+def _writer(sample: Sample, filesystem: bytes) -> Writer | None:
+    record = record_in(sample.block(OWNER_AT), filesystem)
+    return record.writer if record.is_open else None
 
 
 def _superblock(sample: Sample) -> tuple[superblock.Superblock | None, bool]:

@@ -159,9 +159,10 @@ def _wipe(device: str, *options: str) -> None:
     Here().run(f"PATH=$PATH:/usr/sbin:/sbin {command}", seconds=WORK_SECONDS)
 
 
-def own(socket: str, device: str, table: str, uuid: str, *, adopt: bool) -> list[str]:
+def own(socket: str, device: str, table: str, uuid: str, *, adopt: bool, may_wait: bool) -> list[str]:
     """Lets the filesystem `table` name the cluster `uuid`. Returns a sentence if it has named another one, which
-    `adopt` must allow. Raises ClusterError."""
+    `adopt` must allow. With `may_wait`, a reserved LUN that names no cluster stays so, because a host gets its key
+    only with its mount. Raises ClusterError."""
     with alone(socket):
         found = judged(socket, device)
         if not found.has(table, uuid):
@@ -175,7 +176,11 @@ def own(socket: str, device: str, table: str, uuid: str, *, adopt: bool) -> list
                 f"{device} belongs to another cluster, {found.cluster}. If that one has given it up, `corral datastore "
                 "add` adopts it"
             )
-        images.set_cluster(Path(device), uuid)
+        try:
+            images.set_cluster(Path(device), uuid)
+        except images.Reserved:
+            if found.cluster or not may_wait:
+                raise
     return [f"{device} is adopted from the cluster {found.cluster}, which can no longer mount it"] * bool(found.cluster)
 
 

@@ -200,9 +200,10 @@ class Own(Work, frozen=True, tag="own"):
     table: Text
     uuid: Text
     adopt: bool = False
+    may_wait: bool = False  # The command repeats this step after the mount.
 
     def work(self, place: Place) -> list[str]:
-        return lun.own(place.socket, self.device, self.table, self.uuid, adopt=self.adopt)
+        return lun.own(place.socket, self.device, self.table, self.uuid, adopt=self.adopt, may_wait=self.may_wait)
 
 
 class Disown(Work, frozen=True, tag="disown"):
