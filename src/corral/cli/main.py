@@ -76,7 +76,8 @@ class Sentences(Commands):
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         """Runs as the program of this process. At its end, Python would search all modules for cycles several times,
-        which takes a quarter of the time of a short command."""
+        which takes a quarter of the time of a short command. The imports would cause a hundred more searches."""
+        gc.set_threshold(20_000)
         atexit.register(gc.freeze)
         return super().__call__(*args, **kwargs)
 

@@ -27,6 +27,7 @@ from corral.config.text import checked, dumps, stamped
 from corral.ipc.answers import MEMBERSHIP, plain
 from corral.ipc.changes import (
     CHANGE,
+    CHECK_NS,
     CONFIGURATION,
     ChangeRequest,
     ChangeResult,
@@ -35,7 +36,6 @@ from corral.ipc.changes import (
     Outcome,
     pack,
 )
-from corral.node.membership.changes import CHECK_NS
 from corral.real.proc.users import user_name
 from corral.real.world import RealWorld
 

@@ -13,11 +13,13 @@ import msgspec
 from corral.base.errors import ConfigurationError
 from corral.base.ids import NodeId
 from corral.base.limits import NOTICE_MAX, REASON_MAX
+from corral.base.time import SECOND
 from corral.config.versions import PastVersion
 from corral.ipc.answers import Question
 
 TEXT_MAX: Final = 128 << 10  # bytes of a configuration that travels
 PACKED_MAX: Final = 48 << 10
+CHECK_NS: Final = 60 * SECOND  # for all checks of one member
 
 Packed = Annotated[bytes, msgspec.Meta(max_length=PACKED_MAX)]
 Version = Annotated[int, msgspec.Meta(ge=0, lt=1 << 53)]

@@ -329,6 +329,12 @@ def test_a_command_is_imported_at_its_use():
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
 
 
+def test_a_step_loads_neither_the_filesystem_nor_the_node():
+    """A command starts a dozen steps on each host."""
+    code = "import sys, corral.cli.node.step; print({'corral.gfs.volume', 'corral.node.control'} & {*sys.modules})"
+    assert subprocess.check_output([sys.executable, "-c", code], text=True) == "set()\n"
+
+
 @pytest.mark.parametrize("group", ["cman", "gfs"])
 def test_the_commands_of_a_node_do_not_load_the_local_cluster(group):
     """That would take a quarter of their time."""

@@ -19,7 +19,6 @@ from corral.deploy.disks.cluster import ClusterView, view_of
 from corral.deploy.disks.findings import Finding, Level, judge, worst
 from corral.deploy.disks.keys import PATH_LIMIT_S, decoded, reason_of, tag_in
 from corral.deploy.disks.settings import DeviceSettings, read_and_flush, settings_of
-from corral.deploy.disks.users import possible_user
 from corral.gfs.disk.format import BLOCK, SUPERBLOCK, SUPERBLOCK_AT, BlockDamaged
 from corral.gfs.disk.format import check as check_block
 from corral.gfs.tools.label import has_label, has_partitions
@@ -223,6 +222,8 @@ async def _trial(request: Request, unit: RealUnit) -> Finding:
     again = f"run {request.command('gfs check-device --trial')} on two hosts at the same time, while no host uses it"
     if not request.with_trial:
         return Finding("FENCING", Level.UNKNOWN, untried, again)
+    from corral.deploy.disks.users import possible_user  # It loads much of the filesystem.
+
     try:
         await asyncio.wait_for(trial.require_idle(unit), TRIAL_LIMIT_S)
         if user := await possible_user(unit):

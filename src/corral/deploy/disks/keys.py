@@ -13,7 +13,6 @@ from corral.base.errors import ClusterError
 from corral.base.ids import NodeId
 from corral.base.reservations import KeyList, Reservation, Unsupported
 from corral.deploy.disks.cluster import ClusterView, view_of
-from corral.deploy.disks.users import written_volumes
 from corral.fence.key import Key
 from corral.ipc.answers import DiskOfNode
 from corral.real.disk.blockdevices import device_number
@@ -108,6 +107,8 @@ def tag_in(view: ClusterView | None) -> int | None:
 
 async def refuse_used(unit: RealUnit, socket: str, tell: Callable[[str], None]) -> None:
     """Raises ClusterError if this host can see that a cluster or a program uses the unit."""
+    from corral.deploy.disks.users import written_volumes  # It loads much of the filesystem.
+
     if used := await used_devices(await unit.disks()):
         raise ClusterError(f"the disk {unit.name} is in use on this host, as {', '.join(used)}: unmount it first")
     if view := await view_of(socket, unit.name):

@@ -17,7 +17,6 @@ from corral.deploy.disks.samples import Text
 from corral.gfs.disk.device import Device
 from corral.gfs.disk.superblock import MountRefused
 from corral.gfs.disk.superblock import read as read_superblock
-from corral.gfs.tools.inuse import read_signs
 from corral.real import watchdog
 from corral.real.disk import layers
 from corral.real.disk.blockdevices import SYSFS, attribute, device_at, device_number
@@ -124,6 +123,8 @@ async def look_at_units(units: Sequence[RealUnit]) -> Report:
 
 async def is_open(path: str) -> bool:
     """Returns whether the device has a filesystem that was not unmounted."""
+    from corral.gfs.tools.inuse import read_signs  # It loads much of the filesystem.
+
     async with _reading(path) as device:
         try:
             superblock, _ = await read_superblock(device, repair=True)

@@ -9,7 +9,6 @@ import msgspec
 
 from corral.deploy.adapters import probe
 from corral.gfs.disk.format import BLOCK, SUPERBLOCK, SUPERBLOCK_AT, BlockDamaged, check
-from corral.gfs.tools.mkfs import middle_copies
 
 READ_SECONDS: Final = 45.0
 
@@ -40,13 +39,15 @@ def sample_of(device: str, *, may_be_image: bool = False) -> Sample:
         try:
             check(sample.block(SUPERBLOCK_AT), SUPERBLOCK, SUPERBLOCK_AT)
         except BlockDamaged:
+            from corral.gfs.tools.mkfs import middle_copies  # It loads much of the filesystem.
+
             return _read(device, may_be_image, *middle_copies(sample.size // BLOCK))
     return sample
 
 
 def _read(device: str, may_be_image: bool, *blocks: int) -> Sample:
     """A LUN without paths can keep a reader in the kernel for ever, so another process reads it."""
-    argv = [sys.executable, "-I", probe.__file__, "examine_disk", device, "image" * may_be_image, *map(str, blocks)]
+    argv = [sys.executable, "-IS", probe.__file__, "examine_disk", device, "image" * may_be_image, *map(str, blocks)]
     reader = subprocess.Popen(argv, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
     try:
         return msgspec.json.decode(reader.communicate(timeout=READ_SECONDS)[0], type=Sample)

@@ -2,6 +2,8 @@
 
 Two operators may name the same LUN at once. Their commands write through the same host, which does one write at a time,
 and only if the LUN is still as that command has seen it.
+
+Each step is a new process, so only those that write import the code of the filesystem.
 """
 
 import errno
@@ -21,7 +23,7 @@ from corral.deploy.disks.judgement import MARK_AT, Judgement, fingerprint, is_ma
 from corral.deploy.disks.samples import Sample, sample_of
 from corral.deploy.disks.settings import ask_multipathd
 from corral.gfs.disk.format import BLOCK
-from corral.mount import control, images, processes
+from corral.mount import control, processes
 from corral.real.disk.blockdevices import SYSFS, attribute, device_at, device_number, disks_below, multipath_uuid
 from corral.real.installation import local_node_of
 
@@ -133,6 +135,8 @@ def _write_mark(device: str, mark: bytes) -> None:
 
 def make_filesystem(socket: str, datastore: DatastoreConfig, cluster: str, journals: int) -> None:
     """Formats a device that has the mark of this datastore. Raises ClusterError."""
+    from corral.mount import images
+
     device, table = datastore.device, f"{cluster}:{datastore.name}"
     with alone(socket):
         sample = _readable(socket, device)
@@ -176,6 +180,8 @@ def own(socket: str, device: str, table: str, uuid: str, *, adopt: bool, may_wai
                 f"{device} belongs to another cluster, {found.cluster}. If that one has given it up, `corral datastore "
                 "add` adopts it"
             )
+        from corral.mount import images
+
         try:
             images.set_cluster(Path(device), uuid)
         except images.Reserved:
@@ -187,6 +193,8 @@ def own(socket: str, device: str, table: str, uuid: str, *, adopt: bool, may_wai
 def disown(socket: str, device: str, table: str, uuid: str) -> None:
     """Removes the name of the cluster `uuid` from the filesystem `table`, or from any filesystem if that is empty. The
     name of another cluster stays. Raises ClusterError."""
+    from corral.mount import images
+
     with alone(socket):
         found = judged(socket, device)
         if table in ("", found.table) and found.names(uuid) and found.is_sound and not found.foreign:

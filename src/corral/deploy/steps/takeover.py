@@ -22,7 +22,7 @@ from corral.deploy.disks.keys import through_any_path
 from corral.deploy.disks.samples import Text
 from corral.deploy.steps import lun
 from corral.fence.key import Key, cluster_tag
-from corral.mount import control, images
+from corral.mount import control
 from corral.real.disk.blockdevices import device_number
 from corral.real.disk.reservations import RealUnit, RealUnits, trial
 from corral.real.installation import CONFIGURATION
@@ -95,6 +95,8 @@ def _former_clusters() -> Iterator[str]:
 def _take(socket: str, config: ClusterConfig, device: str, table: str) -> list[str]:
     """`table` is that of a datastore, or "" for another line of /etc/fstab. The LUN names the new cluster last, so that
     this name shows that all is done."""
+    from corral.mount import images  # See lun.py.
+
     lun.rescan(device)
     found = lun.judged(socket, device, config.name, config.uuid)
     if not found.table.startswith(f"{config.name}:") or table not in ("", found.table) or found.foreign:

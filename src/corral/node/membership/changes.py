@@ -19,7 +19,7 @@ from corral.base.capabilities import Capability
 from corral.base.errors import ClusterError, OutcomeUnknown
 from corral.base.limits import NOTICE_MAX
 from corral.base.text import shortened
-from corral.base.time import SECOND, to_seconds
+from corral.base.time import to_seconds
 from corral.base.view import View
 from corral.config import history
 from corral.config.schema import ClusterConfig, parse
@@ -32,6 +32,7 @@ from corral.ipc.answers import NodeAnswer
 from corral.ipc.changes import (
     CHANGE,
     CHECK,
+    CHECK_NS,
     ChangeRequest,
     ChangeResult,
     CheckRequest,
@@ -50,7 +51,6 @@ from corral.node.membership.roster import ChangeOvertaken
 
 T = TypeVar("T")
 
-CHECK_NS: Final = 60 * SECOND  # for all checks of one member
 ANSWER_NS: Final = LIMIT_MAX_NS // 2  # A member answers after this time that its checks still run.
 CHECKS_MAX: Final = 8  # that run on one node at once
 REASONS_MAX: Final = 8  # of one member
