@@ -14,6 +14,7 @@ import pytest
 from corral.deploy.disks.judgement import MARK_AT, mark
 from tests.integration.commands import CORRAL, Local, command, local
 from tests.support import manual
+from tests.support.killing import KILLED
 from tests.support.real.stories import until
 
 __all__ = ["local"]  # a fixture
@@ -188,13 +189,32 @@ def test_of_two_operators_with_one_lun_at_most_one_succeeds(local, tmp_path):
     assert {name: len(each["hosts"]) for name, each in listed(local).items()} == {winner: 3}
 
 
-def test_an_interrupted_addition_is_continued(local, tmp_path):
-    for number, step in enumerate(("write a mark", "make the filesystem", "node1: mount it", "node2, node3: mount it")):
-        words = ["datastore", "add", image(tmp_path / f"{number}.img"), "--name", f"d{number}", local.dir]
-        with subprocess.Popen([*CORRAL, *words], stderr=subprocess.PIPE, text=True) as first:
-            assert any(step in line for line in first.stderr)
+def test_each_command_is_killed_at_each_step_and_continued(local, tmp_path):
+    def killed(*words: str) -> str:
+        done = subprocess.run([*KILLED, *words, local.dir], capture_output=True, text=True, timeout=400)
+        assert done.stderr.count("killed after") >= 2, done.stderr
+        return done.stdout or done.stderr
+
+    def mounted() -> int:
+        return sum(os.path.ismount(place(local, node)) for node in (1, 2, 3))
+
+    adding = ["datastore", "add", lun := image(tmp_path / "lun.img"), "--name", "vms"]
+    for inside in ("write a mark", "make the filesystem"):
+        with subprocess.Popen([*CORRAL, *adding, local.dir], stderr=subprocess.PIPE, text=True) as first:
+            assert any(inside in line for line in first.stderr)
             first.kill()
-        assert "is mounted on 3 of 3 hosts" in command(*words).stdout
+    assert "is mounted on 3 of 3 hosts" in killed(*adding)
+    (place(local, 1) / "greeting").write_text("hello")
+    image(Path(lun), 256 << 20)
+    assert "stays at 256 MiB" in killed("datastore", "grow", "vms")
+    assert ("is stopped" in killed("datastore", "stop", "vms"), mounted()) == (True, 0)
+    assert "is mounted on 3 of 3 hosts" in killed("datastore", "start", "vms")
+    assert ("is stopped" in killed("cluster", "stop", "--yes"), mounted()) == (True, 0)
+    assert ("runs on 3 of 3" in killed("cluster", "start"), mounted()) == (True, 3)
+    assert (place(local, 3) / "greeting").read_text() == "hello"
+    assert "there is no datastore 'vms'" in killed("datastore", "remove", "vms", "--yes")
+    assert (listed(local), mounted()) == ({}, 0)
+    command("gfs", "fsck", lun)
 
 
 @pytest.mark.root

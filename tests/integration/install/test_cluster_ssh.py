@@ -1,7 +1,8 @@
 """Datastores and the whole cluster on three machines with sshd, which look like hosts of Proxmox VE with libvirt. The
-tests build on each other."""
+tests build on each other. With KILL=1, each command that must succeed is killed after each of its steps."""
 
 import json
+import os
 import sys
 from contextlib import ExitStack
 from pathlib import Path
@@ -11,6 +12,7 @@ import pytest
 from tests.integration import machines
 from tests.integration.machines import Machines
 from tests.support import manual, proxmox
+from tests.support.killing import KILLED
 from tests.support.real.stories import until
 
 CORRAL = Path(sys.executable).with_name("corral")
@@ -39,7 +41,8 @@ class Site:
         self.directory, self.run, self.here, self.devices = directory, here.run, here, devices
 
     def corral(self, words: str, status: int = 0) -> str:
-        done = self.here.operator(CORRAL, *words.split(), directory=self.directory)
+        is_killed = os.environ.get("KILL") and not status and "remove" not in words  # Its last run finds no datastore.
+        done = self.here.operator(*(KILLED if is_killed else [CORRAL]), *words.split(), directory=self.directory)
         assert done.returncode == status, done.stdout + done.stderr
         return done.stdout + done.stderr
 
