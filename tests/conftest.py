@@ -55,6 +55,10 @@ def own_mount_namespace() -> None:
     mountns.enter_own()
 
 
+def pytest_collection() -> None:
+    gc.disable()
+
+
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     places = {file: place for place, file in enumerate(LONGEST)}
     items.sort(key=lambda item: places.get(item.nodeid.partition("::")[0], len(places)))
@@ -65,6 +69,7 @@ def pytest_collection_finish() -> None:
     second for them, and simulations and planted bugs cause many."""
     gc.collect()
     gc.freeze()
+    gc.enable()
 
 
 def accepted_skips() -> list[re.Pattern[str]]:

@@ -83,6 +83,16 @@ def release(commit: str, unpack: Callable[[str], object]) -> Path:
     return _built(f"release-{commit}", [], unpack, "src")
 
 
+def empty_debian(*arguments: str) -> Path:
+    """Returns an archive of the Debian that mmdebstrap makes of these arguments."""
+
+    def build(directory: str) -> None:
+        os.makedirs(directory)
+        subprocess.run(["mmdebstrap", "--quiet", *arguments, f"{directory}/root.tar"], check=True)
+
+    return _built("empty", ["tests/support/emptydebian.py"], build, ".tar")
+
+
 def can_build_debian() -> bool:
     return all(map(shutil.which, DEBIAN_TOOLS))
 

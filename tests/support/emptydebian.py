@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.support import builds
+
 SECONDS = 1800  # a busy machine compiles the engines for minutes
 PACKAGES = "bash-completion,fuse3,man-db,python3,systemd"
 ENTER = 'mount --rbind /dev "$0/dev" && mount -t proc proc "$0/proc" && exec chroot "$0" "$@"'
@@ -52,6 +54,7 @@ class Machine:
 @pytest.fixture(scope="module")
 def empty() -> Iterator[Machine]:
     release = platform.freedesktop_os_release()["VERSION_CODENAME"]
+    archive = builds.empty_debian("--variant=apt", "--skip=cleanup/apt", f"--include={PACKAGES}", release)
     with tempfile.TemporaryDirectory(prefix="corral-debian-") as directory:
-        run("mmdebstrap", "--variant=apt", "--skip=cleanup/apt", f"--include={PACKAGES}", release, directory)
+        run("tar", "--numeric-owner", "-C", directory, "-xf", archive)
         yield Machine(Path(directory))

@@ -27,6 +27,7 @@ T = TypeVar("T")
 
 ROOT: Final = Path(__file__).parents[3]
 PATIENCE: Final = 300.0  # seconds; a bound for a hanging guest, not a measure of speed
+LOOK_SECONDS: Final = 3.0
 PROGRAMS: Final = {
     KERNEL: "user-mode-linux", "ip": "iproute2", "iscsiadm": "open-iscsi", "multipathd": "multipath-tools",
     "sg_persist": "sg3-utils", "socat": "socat", "udevadm": "udev", "dmsetup": "dmsetup", "modprobe": "kmod",
@@ -56,12 +57,14 @@ def missing() -> str:
 
 
 def wait_for(what: str, condition: Callable[[], T], seconds: float = PATIENCE, pause: float = 0.5) -> T:
-    """Returns the first true value of the condition."""
-    deadline = time.monotonic() + seconds
+    """Returns the first true value of the condition. A command takes the one processor of a guest from the work that
+    is awaited, so each pause grows by the time of the last look, up to LOOK_SECONDS."""
+    deadline = (began := time.monotonic()) + seconds
     while not (value := condition()):
         if time.monotonic() > deadline:
             raise RigError(f"waited {seconds:g} s in vain for {what}")
-        time.sleep(pause)
+        time.sleep(pause + min(time.monotonic() - began, LOOK_SECONDS))
+        began = time.monotonic()
     return value
 
 
