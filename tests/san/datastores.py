@@ -58,7 +58,7 @@ def weekly_jobs(stage: Stage) -> None:
 
 
 def host_catches_up(stage: Stage) -> None:
-    """A host is off while a datastore is removed, and again while it is added."""
+    """A host is off while a datastore is removed, and loses its power inside the command that adds it again."""
     rig, corral = stage.rig, stage.corral
     stage.may_reset(3)
     stage.may_fail(*stage.nodes, lun=2)
@@ -72,7 +72,9 @@ def host_catches_up(stage: Stage) -> None:
     forgotten = f"! grep {mountpoint(2)} /etc/fstab /proc/mounts"
     wait_for("the removal on node 3", lambda: rig.attempt(3, forgotten).status == 0, pause=2)
     stage.writers.wait_working(luns=[1])
-    rig.power_off(3)
+    errors = corral.lose_host_in(3, "n2, n3: mount it", "datastore", "add", rig.shape.device(2), "--name", "lun2")
+    assert "n3 has failed" in errors, errors
+    assert "the same command continues" in errors
     stage.goes_on_without(3)
     assert "make the filesystem" not in corral.add_datastore(2)
     rig.power_on(3)

@@ -44,15 +44,21 @@ def start_guest(stage: Stage, lun: int) -> None:
         stage.rig.run(1, script, 300)
 
 
-def present(stage: Stage, lun: int, *, to_hosts: bool) -> None:
-    """Maps a LUN to the hosts, or unmaps it. From then on, the boot of a host waits only for the first LUN."""
+def unmap(stage: Stage, lun: int) -> None:
+    """Takes a LUN from the hosts. From then on, the boot of a host waits only for the first LUN."""
     group = f"/sys/kernel/config/target/iscsi/{IQN}:lun{lun}/tpgt_1"
-    change = f"mkdir $map; ln -s {group}/lun/lun_0 $map/lun" if to_hosts else "rm $map/lun; rmdir $map"
     for node in stage.nodes:
-        stage.rig.run(TARGET, f"map={group}/acls/{IQN}:{names.host_name(node)}/lun_0; {change}")
+        stage.rig.run(TARGET, f"map={group}/acls/{IQN}:{names.host_name(node)}/lun_0; rm $map/lun; rmdir $map")
     stage.rig.run_on_nodes(f"echo DEVICES={stage.rig.shape.device(1)} >> /etc/rig/settings; sync /etc/rig/settings")
-    if to_hosts:
-        stage.rig.run_on_nodes("iscsiadm --mode session --rescan")
+
+
+def map_again(stage: Stage) -> None:
+    """The array must restart for this. After the unmapping of a host with two paths, LIO can keep a freed registration
+    as the holder of the reservation, and then reports a reservation of the type 0."""
+    stage.array.restart(keep_keys=True)
+    stage.writers.wait_working()
+    stage.rig.run_on_nodes("while grep -qv LOGGED_IN /sys/class/iscsi_session/*/state; do sleep 1; done")
+    stage.rig.run_on_nodes("iscsiadm --mode session --rescan")
 
 
 def reboot(stage: Stage, *nodes: int) -> None:
@@ -67,7 +73,7 @@ def reboot(stage: Stage, *nodes: int) -> None:
 
 
 def boot_without_the_second_lun(stage: Stage) -> None:
-    present(stage, 2, to_hosts=False)
+    unmap(stage, 2)
     reboot(stage, *stage.nodes)
     began = time.time()
     wait_for("the guest of the first datastore", lambda: pid_of(stage, 1), 400, pause=3)
@@ -85,7 +91,7 @@ def comes_late(stage: Stage) -> None:
         start_guest(stage, lun)
     boot_without_the_second_lun(stage)
     assert not pid_of(stage, 2)
-    present(stage, 2, to_hosts=True)
+    map_again(stage)
     wait_for("the guest of the late datastore", lambda: pid_of(stage, 2), 300, pause=3)
     reboot(stage, 1)
     assert sorted((stage.rig.directory / "1/at-stop").read_text().split()) == [mountpoint(1), mountpoint(2)]

@@ -61,10 +61,12 @@ class Corral:
         self.source = source
         self.nodes = rig.shape.node_numbers
 
-    def _as_operator(self, *words: object) -> "subprocess.CompletedProcess[str]":
+    def _command(self, *words: object) -> list[object]:
         compiling = ["env", "--unset=CORRAL_PURE", f"XDG_CACHE_HOME={builds.KEPT}"] * self.setup.compiled
-        command = [*self.rig.enter(), *compiling, CORRAL, *map(str, words)]
-        return subprocess.run(command, capture_output=True, text=True, timeout=INIT_SECONDS)
+        return [*self.rig.enter(), *compiling, CORRAL, *map(str, words)]
+
+    def _as_operator(self, *words: object) -> "subprocess.CompletedProcess[str]":
+        return subprocess.run(self._command(*words), capture_output=True, text=True, timeout=INIT_SECONDS)
 
     def init(self, *more: object) -> "subprocess.CompletedProcess[str]":
         rig = self.rig
@@ -75,6 +77,14 @@ class Corral:
     def attempt(self, *words: str) -> "subprocess.CompletedProcess[str]":
         """Runs a command that changes the cluster on the operator's machine."""
         return self._as_operator(*words, "--dir", self.rig.directory / "san", "--timeout", "600")
+
+    def lose_host_in(self, node: int, step: str, *words: str) -> str:
+        """Cuts the power of a host when a command announces that step. Returns the errors of the command."""
+        command = self._command(*words, "--dir", self.rig.directory / "san")
+        with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as running:
+            assert any(step in line for line in running.stderr)
+            self.rig.power_off(node)
+            return running.communicate(timeout=PATIENCE)[1]
 
     def operate(self, *words: str) -> str:
         """Works like `attempt` for a command that must succeed, and returns its output."""
