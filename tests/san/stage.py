@@ -15,7 +15,7 @@ from tests.support.san.rig import Rig, RigError, wait_for
 from tests.support.san.shape import CLUSTER, TARGET
 from tests.support.san.writers import Writers, mountpoint
 
-STOPPED_SECONDS: Final = 3
+STOPPED_SECONDS: Final = 2  # A writer has stopped if a record is so late.
 RESTORE_SECONDS: Final = 120
 
 
@@ -39,7 +39,7 @@ class Stage:
         self.rig = Rig.up(directory, setup.shape)
         self.array = Array(self.rig)
         self.nodes = set(setup.shape.node_numbers)
-        self.writers = Writers(self.rig, setup.luns)
+        self.writers = Writers(self.rig, setup.luns, setup.pause)
         self.corral = Corral(self.rig, setup, options.timers, options.source)
         self.system = Ocfs2(self.rig) if options.ocfs2 else self.corral
         self.began = 0.0
@@ -76,7 +76,8 @@ class Stage:
 
     def wait_stopped(self, node: int, lun: int = 1) -> None:
         def stopped() -> bool:
-            return not records.acknowledged(self.writers.attempts(lun, [node], time.time() - STOPPED_SECONDS))
+            since = time.time() - self.setup.pause - STOPPED_SECONDS
+            return not records.acknowledged(self.writers.attempts(lun, [node], since))
 
         wait_for(f"the writers of node {node} to stop", stopped)
 

@@ -46,6 +46,11 @@ class Setup(NamedTuple):
     spare_luns: int = 0  # The last so many LUNs are left to the scenarios.
 
     @property
+    def pause(self) -> float:
+        """Returns the seconds between two records of a writer. Hosts of guests need their processor for commands."""
+        return 6 if self.proxmox or self.libvirt else 1
+
+    @property
     def luns(self) -> range:
         """Returns the LUNs that have a datastore and writers from the beginning."""
         return range(1, len(self.shape.luns) - self.spare_luns + 1)

@@ -13,7 +13,7 @@ from tests.support.san.rig import PATIENCE, Rig, RigError, on_each, wait_for
 
 UNIT: Final = """\
 [Service]
-ExecStart=/usr/bin/python3 -I -S /etc/rig/writer.py {directory} {node} /rig/{node}/writer{lun}.log
+ExecStart=/usr/bin/python3 -I -S /etc/rig/writer.py {directory} {node} /rig/{node}/writer{lun}.log {pause}
 [Install]
 WantedBy=multi-user.target
 """
@@ -24,7 +24,8 @@ def mountpoint(lun: int) -> str:
 
 
 class Writers:
-    def __init__(self, rig: Rig, luns: Sequence[int]) -> None:
+    def __init__(self, rig: Rig, luns: Sequence[int], pause: float) -> None:
+        self.pause = pause
         self.rig = rig
         self.luns = luns
         self.nodes = rig.shape.node_numbers
@@ -41,7 +42,7 @@ class Writers:
     def _start(self, node: int) -> None:
         script = ""
         for lun in self.luns:
-            unit = UNIT.format(directory=mountpoint(lun), node=node, lun=lun)
+            unit = UNIT.format(directory=mountpoint(lun), node=node, lun=lun, pause=self.pause)
             script += f"echo {shlex.quote(unit)} > /etc/systemd/system/writer{lun}.service\n"
             script += f"touch /rig/{node}/writer{lun}.log\n"
         self.rig.run(node, f"{script}systemctl enable --now --no-reload {self._units}; sync --file-system /etc")

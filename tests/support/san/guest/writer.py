@@ -1,4 +1,4 @@
-"""A program that writes to a shared filesystem and reports each result: writer.py DIRECTORY NODE REPORT
+"""A program that writes to a shared filesystem and reports each result: writer.py DIRECTORY NODE REPORT PAUSE
 
 One process writes files of this node. Another appends to a log of all nodes, under flock. A line of the report is
 `own|common NAME BEGAN ENDED RESULT`, where RESULT is the offset that fsync has acknowledged, or the name of an error.
@@ -18,7 +18,6 @@ import sys
 import time
 
 CLOCK = ("10.77.3.1", 37)
-PAUSE = 1
 SIZES = {"own": 4096, "common": 64}
 RECORDS_IN_FILE = 16
 
@@ -66,7 +65,7 @@ def now():
             return float(connection.recv(64))
 
 
-def run(kind, directory, node, report):
+def run(kind, directory, node, report, pause):
     life = int(now() * 1000)
     for number in itertools.count():
         name, began = f"{node}.{life}.{number}", now()
@@ -75,19 +74,19 @@ def run(kind, directory, node, report):
         except OSError as error:
             result = errno.errorcode[error.errno]
         os.write(report, f"{kind} {name} {began:.3f} {now():.3f} {result}\n".encode())
-        time.sleep(PAUSE)
+        time.sleep(pause)
         if isinstance(result, str):
             return
 
 
-def main(directory, node, report):
+def main(directory, node, report, pause):
     descriptor = os.open(report, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)
 
     def start(kind):
         if pid := os.fork():
             return pid
         os.setsid()
-        run(kind, directory, node, descriptor)
+        run(kind, directory, node, descriptor, float(pause))
         sys.exit()
 
     kinds = {start(kind): kind for kind in SIZES}
