@@ -133,7 +133,9 @@ def test_a_label_of_selinux_keeps_its_commas():
 )
 def test_libvirt_is_prepared_once_and_keeps_its_other_settings(tmp_path, monkeypatch, before):
     file = tmp_path / "qemu.conf"
+    file.symlink_to(tmp_path / "managed.conf")
     file.write_text(before)
+    file.chmod(0o640)
     for module in (probe, platforms):
         monkeypatch.setattr(module, "QEMU_CONF", str(file))
     monkeypatch.setattr(probe, "_output", lambda *command: "virtqemud (libvirt) 11.3.0" * (command[0] == "virtqemud"))
@@ -142,10 +144,14 @@ def test_libvirt_is_prepared_once_and_keeps_its_other_settings(tmp_path, monkeyp
         return platforms.preparation(msgspec.convert(probe.examine_platform(), Platform), [VMS, ISO], "corral")
 
     assert "virtqemud" in script()
+    for failing in ("sed", "printf", "sync", "mv"):
+        assert subprocess.call(["sh", "-ec", f"systemctl() {{ :; }}; {failing}() {{ false; }}\n{script()}"]) == 1
+        assert file.read_text() == before
     subprocess.run(["sh", "-ec", f"systemctl() {{ :; }}\n{script()}"], check=True)
     assert script() == ""
     assert probe.examine_platform()["libvirt"]["shared"] == ["/nfs"] * ("nfs" in before) + ["/srv/vms"]
     assert ('user = "root"\n' in file.read_text()) == ("user" in before)
+    assert (file.is_symlink(), file.stat().st_mode & 0o777, len(list(tmp_path.iterdir()))) == (True, 0o640, 2)
 
 
 def test_selinux_and_an_older_libvirt():

@@ -21,6 +21,15 @@ SHARED_FILESYSTEMS: Final = (10, 9)  # libvirt has the setting shared_filesystem
 STORAGE_ID: Final = re.compile(r"[A-Za-z][A-Za-z0-9_.-]*[A-Za-z0-9]")
 LOADING_PLUGINS: Final = "pvedaemon pveproxy pvestatd pvescheduler pve-ha-lrm"
 
+# `rewrite FILE FILTER...` replaces a file in one durable step. Its owner, mode and label stay, and so do links to it.
+REWRITE: Final = """\
+rewrite() {
+    file=$(readlink -f "$1") && shift &&
+        cp --archive --attributes-only "$file" "$file.corral" && "$@" < "$file" > "$file.corral" &&
+        sync "$file.corral" && mv "$file.corral" "$file" && sync "${file%/*}/" || exit 1
+}
+"""
+
 
 class Storage(msgspec.Struct, frozen=True):
     type: Text
@@ -103,19 +112,20 @@ def loading_plugin() -> str:
 
 
 def _libvirt_lines(libvirt: Libvirt, places: Sequence[str]) -> list[str]:
-    lines = _setting("dynamic_ownership", "[0-9]+", "0") * libvirt.changes_owners
+    settings = [("dynamic_ownership", "[0-9]+", "0")] * libvirt.changes_owners
     if libvirt.version >= SHARED_FILESYSTEMS and (missing := [each for each in places if each not in libvirt.shared]):
         listed = ", ".join(f'"{each}"' for each in (*libvirt.shared, *missing))
-        lines += _setting("shared_filesystems", r"\[[^]]*\]", f"[ {listed} ]")
-    return [*lines, _restart("try-restart", "libvirtd virtqemud")] if lines else []
+        settings.append(("shared_filesystems", r"\[[^]]*\]", f"[ {listed} ]"))
+    return [_replacing(settings), _restart("try-restart", "libvirtd virtqemud")] if settings else []
 
 
-def _setting(name: str, pattern: str, value: str) -> list[str]:
-    """Returns the commands that replace a setting of qemu.conf, whose value may have several lines."""
-    return [
-        rf"sed -i -z -E 's/(^|\n)[ \t]*{name}\s*=\s*{pattern}//g' {QEMU_CONF}",
-        rf"printf '\n%s\n' {shlex.quote(f'{name} = {value}')} >> {QEMU_CONF}",
-    ]
+def _replacing(settings: Sequence[tuple[str, str, str]]) -> str:
+    """Returns the script that replaces settings of qemu.conf. Each has its name, the pattern of a former value, which
+    may have several lines, and the new value."""
+    former = "|".join(rf"{name}\s*=\s*{pattern}" for name, pattern, _ in settings)
+    lines = shlex.join(f"{name} = {value}" for name, _, value in settings)
+    edit = rf"sed -z -E 's/(^|\n)[ \t]*({former})//g' && printf '\n%s\n' {lines}"
+    return f"{REWRITE}edit() {{ {edit}; }}\nrewrite {QEMU_CONF} edit"
 
 
 def _restart(action: str, units: str) -> str:
