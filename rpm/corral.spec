@@ -58,10 +58,13 @@ if [ -d /run/systemd/system ]; then
     systemctl daemon-reload || :
     [ "$1" != 1 ] || systemctl start corral-scrub.timer || :
     systemctl try-restart corral-metrics corral-web || :
-    systemctl --no-block try-restart 'corral-guests@*' || :
     # The operator chooses the moment, because programs of the lock service lose their locks at a restart.
     if systemctl --quiet is-active corrald; then
         echo "This node uses the earlier version until you run: systemctl reload corrald"
+    fi
+    # The guests would lose their protection if this version cannot start.
+    if systemctl --quiet is-active 'corral-guests@*'; then
+        echo "When the node runs this version, also run: systemctl try-restart 'corral-guests@*'"
     fi
 fi
 
