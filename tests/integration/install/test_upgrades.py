@@ -19,6 +19,7 @@ from pathlib import Path
 import pytest
 
 from corral.base.version import VERSION
+from corral.deploy.adapters.probe import PLUGIN
 from corral.deploy.adapters.wheels import Wheel
 from tests.integration import machines
 from tests.integration.machines import Machines
@@ -313,9 +314,13 @@ def test_without_a_file_the_machines_get_the_version_of_the_command(cluster: Clu
     cluster.run("gamma", "systemctl start corrald")
     cluster.wait_mounted("gamma")
     cluster.run("beta", "systemd-run --unit=pvestatd -p 'ExecReload=/bin/touch /run/reloaded' sleep 600")
+    cluster.run("beta", f"install -D /dev/null {PLUGIN}")
     done = cluster.corral("upgrade", "--ssh=beta")
     assert done.returncode == 0, done.stderr
     until(lambda: cluster.run("beta", "find /run -maxdepth 1 -name reloaded"), "the reload of the plugin")
     assert f"version {VERSION} (before: {NEXT})" in done.stderr
     assert "alpha" in done.stdout
+    before = cluster.incarnation("beta")
+    assert "beta: it runs this version already" in cluster.corral("upgrade", "--ssh=beta").stderr
+    assert cluster.incarnation("beta") == before
     cluster.goes_on("alpha", "beta")

@@ -2,10 +2,8 @@
 tests/integration/install/test_upgrades.py."""
 
 import json
-import shlex
 import subprocess
 import sys
-import venv
 from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
@@ -16,46 +14,8 @@ from corral.base.errors import ClusterError
 from corral.deploy.adapters import builds, packages, switch, wheels
 from corral.deploy.adapters.shell import Here
 from corral.deploy.commands import upgrade
+from tests.unit.deploy.imitation import Host
 
-# A version is a word. `broken` fails its check, and `crashing` fails after it.
-CORRALD = """
-import corral, os, signal, socket, sys
-if corral.__version__ == "broken" or (corral.__version__ == "crashing" and "--check" not in sys.argv):
-    sys.exit("planted")
-if "--check" not in sys.argv:
-    signal.signal(signal.SIGHUP, lambda *_: os.execv(sys.argv[0], sys.argv))
-    listener = socket.socket(socket.AF_UNIX)
-    listener.bind("\\0" + sys.argv[1])
-    listener.listen()
-    while True:
-        with listener.accept()[0] as connection:
-            try:
-                connection.send(f"{os.getpid()} {corral.__version__}".encode())
-            except OSError:
-                pass
-"""
-CORRAL = """
-import corral, os, signal, socket, sys, time
-def ask():
-    with socket.socket(socket.AF_UNIX) as connection:
-        try:
-            connection.connect("\\0" + NAME)
-            return connection.recv(99).decode().split()
-        except OSError:
-            return []
-if sys.argv[1] == "--version":
-    print(corral.__version__)
-elif sys.argv[1] == "running":
-    print(ask()[1])
-elif os.path.exists(NAME + "/refuses"):
-    sys.exit("corral: a mount cannot be kept")
-else:
-    before = ask()
-    os.kill(int(before[0]), signal.SIGHUP)
-    while ask() in ([], before):
-        time.sleep(0.02)
-    print("it runs again")
-"""
 GUARDIAN = """
 import os, pathlib, sys
 os.write(os.memfd_create("corral-waiting"), sys.argv[1].encode())
@@ -64,57 +24,11 @@ sys.stdin.read()
 """
 
 
-class Host:
-    def __init__(self, directory: Path) -> None:
-        self.directory, self.prefix, self.socket = directory, directory / "corral", f"\0{directory}"
-        venv.create(self.prefix, symlinks=True)
-        self.package = next(self.prefix.glob("lib/*/site-packages")) / "corral"
-        (self.package / "mount").mkdir(parents=True)
-        for name in ("mount/guardian.py", "mount/successor.py"):
-            (self.package / name).touch()
-        for name, text in {"corrald": CORRALD, "corral": CORRAL}.items():
-            (self.prefix / "bin" / name).write_text(f"#!{self.prefix}/bin/python3\nNAME = {str(directory)!r}{text}")
-            (self.prefix / "bin" / name).chmod(0o755)
-        subprocess.run(self.installing("one"), shell=True, check=True)
-        with (directory / "log").open("w") as log:
-            self.first = subprocess.Popen([self.prefix / "bin/corrald", directory], stderr=log)
-        assert switch.wait_until(lambda: switch.listener(self.socket), 60)
-
-    def installing(self, version: str) -> str:
-        """Like every installer, the script replaces files, and writes into none."""
-        text = shlex.quote(f"__version__ = {version!r}")
-        return f"cd {self.package}; rm -rf __init__.py __pycache__; echo {text} > __init__.py"
-
-    def upgrade(self, version: str, *, then: str = "true", listing: str = "") -> tuple[str, str]:
-        order = switch.Order(
-            str(self.prefix), self.socket, self.running, f"{self.installing(version)}; {then}", listing, 60
-        )
-        upgrade.send(Here(), order, Path(__file__), self.directory)
-        return upgrade.follow(Here(), str(self.prefix), print)
-
-    def _corral(self, prefix: object, word: str) -> str:
-        return subprocess.check_output([f"{prefix}/bin/python3", f"{prefix}/bin/corral", word], text=True).strip()
-
-    @property
-    def running(self) -> str:
-        return self._corral(
-            f"{self.prefix}.former" if Path(f"{self.prefix}.former").exists() else self.prefix, "running"
-        )
-
-    @property
-    def versions(self) -> list[str]:
-        """Returns the running, the installed and the kept version."""
-        return [self.running, *(self._corral(each, "--version") for each in (self.prefix, f"{self.prefix}.former"))]
-
-
 @pytest.fixture
 def host(tmp_path: Path) -> Iterator[Host]:
     made = Host(tmp_path)
     yield made
-    if pid := switch.listener(made.socket):
-        switch.kill(pid)
-    made.first.kill()
-    made.first.wait()
+    made.close()
 
 
 @pytest.mark.slow
@@ -168,6 +82,17 @@ def test_a_version_that_has_taken_over_a_mount_stays(host: Host, monkeypatch: py
     monkeypatch.setattr(switch, "successors", lambda _: [4711])
     with pytest.raises(switch.Refused, match="The new version stays"):
         switch.Worker(Path(f"{host.prefix}.upgrade"), -1).go_back("another mount does not start")
+    assert host.versions == ["two", "two", "one"]
+
+
+@pytest.mark.slow
+def test_a_boot_keeps_a_version_that_has_taken_over_a_mount(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert host.upgrade("two")[0] == "done"
+    monkeypatch.setattr(switch, "successors", lambda _: [4711])
+    worker = switch.Worker(Path(f"{host.prefix}.upgrade"), -1)
+    worker.enter("restarting")
+    assert worker.watch(None) == ""
+    worker.recover()
     assert host.versions == ["two", "two", "one"]
 
 
@@ -249,9 +174,3 @@ def test_a_disk_without_room_is_found_before_the_first_change(tmp_path: Path, mo
     assert upgrade.lack_of_room(Here("alpha"), str(tmp_path)) == ""
     monkeypatch.setattr(packages, "NEEDED", 1 << 50)
     assert "MiB free; make room for" in upgrade.lack_of_room(Here("alpha"), str(tmp_path))
-
-
-@pytest.mark.parametrize(("version", "is_lost"), [("0.3.0.dev0", True), ("0.4.0.dev0", False), ("0.10.0", False)])
-def test_a_return_reports_that_the_guests_have_lost_their_order(version: str, is_lost: bool) -> None:
-    rewritten = SimpleNamespace(name="alpha", run=lambda *_, **__: "")
-    assert bool(upgrade._lost_order(target(packages.WHEEL)._replace(shell=rewritten, version=version))) == is_lost

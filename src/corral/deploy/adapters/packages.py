@@ -1,9 +1,12 @@
 """The three kinds of packages of corral, and the scripts that install them from their standard input."""
 
+import hashlib
 import re
 import shlex
+import tarfile
 import tempfile
 import zipfile
+import zlib
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -137,6 +140,25 @@ def script(kind: Kind, python: str, prefix: str) -> str:
     if_pure = f"touch {place}/pure-python" if builds.wants_pure() else ":"
     words = {"python": shlex.quote(python), "needed": NEEDED, "needed_mib": NEEDED >> 10, "if_pure": if_pure}
     return BEGIN + WHEELS.format(prefix=place, unfinished=probe.UNFINISHED, **words)
+
+
+def digest(kind: Kind, file: Path, install: str) -> str:
+    """Returns a word that identifies the result of the script `install` for its input `file`. Each command packs its
+    wheels again, so only their content counts. Raises ConfigurationError."""
+    found = hashlib.sha256(install.encode())
+    if kind is not WHEEL:
+        found.update(file.read_bytes())
+        return found.hexdigest()
+    with tarfile.open(file) as archive:
+        for member in archive:
+            if (content := archive.extractfile(member)) is not None:
+                try:
+                    with zipfile.ZipFile(content) as wheel:
+                        for name in sorted(wheel.namelist()):
+                            found.update(name.encode() + hashlib.sha256(wheel.read(name)).digest())
+                except (zipfile.BadZipFile, zlib.error):
+                    raise ConfigurationError(f"{member.name} is damaged; fetch or build it again") from None
+    return found.hexdigest()
 
 
 def archives(corrals: Mapping[Platform, Path], directory: Path) -> dict[Platform, Path]:

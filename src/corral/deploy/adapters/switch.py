@@ -5,12 +5,14 @@ the formats of docs/internals/format/restart.md, so it depends on no installed v
 
     python3 switch.py follow COUNT    starts a worker if one is missing, and prints its events after the first COUNT
     python3 switch.py work            is the worker, which outlives the login
+    python3 switch.py boot            gives the host a whole version after a power loss, before corrald starts
 
-    keep -> installing -> installed -> restarting -> the end
-                |                          | a failed start, and no new mount has taken over
-                | a failed check           v
-                +------> the end <---- returning
+    keep -> installing -> restarting -> finishing -> the end
+                |             | a failed start, and no new mount has taken over
+                |             +-> returning -> the end
+                +-> the end, after a failed check
 
+A worker that leaves the new version installed without a successful restart ends in the phase `installed`.
 The phase is the name of an empty file, so it can change on a full disk. The next worker settles the phase of a killed
 one. The file `busy` exists from the arrival of an order until its result, and `fresh` until a worker begins it.
 """
@@ -37,7 +39,22 @@ FOLLOW_SECONDS = 20
 COMMAND_SECONDS = 900
 RETURN_SECONDS = 90
 ATTEMPTS = 2  # A mount has failed to start after so many attempts, because a single one can fail by chance.
-SERVICES = ("corral-metrics", "corral-web", "corral-guests@*")  # The installation of a package restarts these.
+SERVICES = ("corral-metrics", "corral-web")  # The installation of a package restarts these.
+
+# This unit exists only during an upgrade. It does not depend on that of corrald, which a package may have left empty.
+GUARD = "corral-upgrade.service"
+GUARD_TEXT = """\
+[Unit]
+Description=Recovery from an interrupted upgrade of corral
+RequiresMountsFor={place}
+ConditionPathExists={place}/busy
+Before=corrald.service corral-datastores.service
+
+[Service]
+Type=oneshot
+ExecStart={python} -I {place}/switch.py boot
+TimeoutStartSec={seconds}
+"""
 
 # A `note` is progress. The others are results, and after `returned` the node runs the former version again.
 Kind = Literal["note", "done", "failed", "returned"]
@@ -50,6 +67,9 @@ class Order(NamedTuple):
     install: str  # This script reads the file `package` as its standard input.
     listing: str  # This script prints the files of the system's package. It is empty for an installation by pip.
     seconds: int  # The node has this time to become healthy.
+    after_return: str = ""  # This script runs when the former version is back.
+    after_restart: str = ""  # This one runs when the new version has started. Both may be repeated.
+    units: str = ""  # This is the directory for GUARD, if the host has systemd.
 
 
 class Daemon(NamedTuple):
@@ -98,6 +118,22 @@ def read(path: str | Path) -> bytes:
     with suppress(OSError):
         return Path(path).read_bytes()
     return b""
+
+
+def records(path: Path) -> Iterator[Any]:
+    """Yields the lines of JSON in a file, without those that a power loss or a full disk has damaged."""
+    for line in read(path).splitlines():
+        with suppress(ValueError):
+            yield json.loads(line)
+
+
+def is_locked(path: Path) -> bool:
+    with suppress(FileNotFoundError), path.open() as file:
+        try:
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return True
+    return False
 
 
 def program_of(pid: int) -> str:
@@ -187,7 +223,7 @@ class Worker:
         self.order = Order(**json.loads((place / "order").read_bytes()))
         self.prefix = Path(self.order.prefix)
         self.former = Path(f"{self.prefix}.former")  # It has the depth of the prefix, because of relative links.
-        self.daemon = Daemon(**json.loads(saved)) if (saved := read(place / "daemon")) else Daemon(0, "", [], "", [])
+        self.daemon = next((Daemon(**saved) for saved in records(place / "daemon")), Daemon(0, "", [], "", []))
         self.dead: set[str] = set()  # These mount points have failed under the former version.
 
     @property
@@ -207,22 +243,27 @@ class Worker:
 
     def report(self, kind: Kind, text: str) -> None:
         with suppress(OSError), (self.place / "events").open("a") as events:
-            events.write(json.dumps([kind, text]) + "\n")
+            events.write(f"\n{json.dumps([kind, text])}\n")  # The last line may be damaged.
 
-    def work(self) -> None:
+    def work(self, *, at_boot: bool) -> None:
         try:
-            if (self.place / "fresh").exists():
+            if at_boot:
+                self.recover()
+            elif (self.place / "fresh").exists():
                 (self.place / "fresh").unlink()
                 self.upgrade()
             else:
                 self.settle()
         except (Refused, OSError) as error:
             self.report("failed", str(error))
-        for name in ("package", "busy"):
-            (self.place / name).unlink(missing_ok=True)
+        for path in (*self.guard_files, self.place / "package", self.place / "busy"):
+            path.unlink(missing_ok=True)
 
     def upgrade(self) -> None:
         self.keep()
+        self.guard()
+        (self.place / "finished").unlink(missing_ok=True)
+        self.sync()
         self.enter("installing")
         try:
             with (self.place / "package").open("rb") as package:
@@ -235,7 +276,7 @@ class Worker:
         except Refused as error:
             raise Refused(f"the installed version would not start: {error}. {self.undo()}") from None
         self.remove_orphans()
-        run("sync", "--file-system", self.prefix)
+        self.sync()
         if self.order.version:
             self.restart()
         else:
@@ -243,7 +284,7 @@ class Worker:
             self.report("done", "")
 
     def settle(self) -> None:
-        """Finishes the phase in which a worker was killed, or the host has lost its power."""
+        """Finishes the phase in which a worker was killed, or a host without systemd has lost its power."""
         if self.phase in ("", "installed"):
             return
         self.report("note", "its upgrade was interrupted")
@@ -254,18 +295,59 @@ class Worker:
             raise Refused(f"the installation was interrupted. {self.undo()}")
         elif cause := self.watch(None):
             self.go_back(cause)
+        elif self.is_old_daemon:
+            self.restart()
         else:
-            self.enter("installed")
+            self.finish()
             raise Refused("the restart was interrupted, and the node runs")
+
+    def finish(self) -> None:
+        self.enter("finishing")
+        try:
+            run("sh", "-c", self.order.after_restart)
+        finally:
+            self.enter("")
+
+    # -- a power loss
+
+    @property
+    def guard_files(self) -> list[Path]:
+        return [Path(self.order.units, each, GUARD) for each in ("multi-user.target.wants", "") if self.order.units]
+
+    def guard(self) -> None:
+        """Makes the next boot call `recover`."""
+        if self.order.units:
+            link, unit = self.guard_files
+            link.parent.mkdir(exist_ok=True)
+            link.unlink(missing_ok=True)
+            unit.write_text(GUARD_TEXT.format(place=self.place, python=sys.executable, seconds=COMMAND_SECONDS))
+            link.symlink_to(unit)
+
+    def recover(self) -> None:
+        """Puts the former version back, unless the new one has proved that it starts. No corrald runs yet."""
+        if self.phase == "finishing":
+            self.finish()
+        elif self.phase.endswith("ing") and (
+            self.has_way_back or (self.phase == "installing" and self.former.exists())
+        ):
+            self.restore()
+            self.end_return()
+            self.report("returned", "the host has gone down during its upgrade")
+            if self.order.listing and not self.daemon.log:  # The boot has left out a unit that was damaged.
+                run("sh", "-c", "! systemctl is-enabled --quiet corrald || systemctl --no-block start corrald")
+
+    def sync(self) -> None:
+        run("sync", "--file-system", self.prefix, self.place, self.order.units or self.place)
 
     # -- the files
 
     def keep(self) -> None:
-        """Copies the installation if corrald runs it. Otherwise the copy stays as it is."""
+        """Copies an installation that starts, unless only the present copy has the version that corrald runs."""
         is_unfinished = bool(self.phase) and self.is_old_daemon
         self.daemon = self.find_daemon()
         (self.place / "daemon").write_text(json.dumps(self.daemon._asdict()))
-        if not is_unfinished and self.is_running_version(self.prefix) and self.starts():
+        is_better = self.is_running_version(self.prefix) or not self.is_running_version(self.former)
+        if not is_unfinished and is_better and (self.prefix / "pyvenv.cfg").exists() and self.starts():
             new, old = self.place / "new", self.place / "old"
             run("rm", "-rf", new, old)
             try:
@@ -350,7 +432,7 @@ class Worker:
             self.enter("installed")
             return "corrald goes on, but install a version that works before it restarts"
         self.restore()
-        run("sync", "--file-system", self.prefix)
+        self.sync()
         self.enter("")
         return "The former version is installed again, and corrald has not ended"
 
@@ -406,7 +488,9 @@ class Worker:
         """The former version asks for the restart, and judges its result."""
         self.report("note", "restart corrald")
         self.enter("restarting")
+        (self.place / "output").unlink(missing_ok=True)
         with (self.place / "output").open("w+", errors="replace") as output:
+            fcntl.flock(output, fcntl.LOCK_EX)  # The client inherits the lock, so the next worker sees that it runs.
             client = subprocess.Popen(self.restart_command(), stdout=output, stderr=output, cwd="/")
             cause = self.watch(client)
             client.kill()
@@ -419,14 +503,16 @@ class Worker:
             self.enter("installed")
             raise Refused(last_line(text).removeprefix("corral: "))
         else:
-            self.enter("")
+            self.finish()
             self.report("done", text)
 
     def watch(self, client: "subprocess.Popen[bytes] | None") -> str:
         """Returns the cause of a failed start, or "" when the client has ended and no mount waits. The limits of the
         client and the grace time bound this wait."""
         while True:
-            has_ended = client is None or client.poll() is not None
+            has_ended = not is_locked(self.place / "output") if client is None else client.poll() is not None
+            if self.phase == "restarting" and not self.is_old_daemon and self.has_new_mount():
+                self.enter("finishing")  # A boot must not take this version back.
             mounts = self.waiting()
             is_up = self.is_old_daemon or bool(listener(self.order.socket))
             if not is_up and not program_of(self.daemon.pid):
@@ -439,6 +525,9 @@ class Worker:
                 return "" if is_up or wait_until(lambda: listener(self.order.socket), 20) else "corrald does not answer"
             time.sleep(LOOK_SECONDS)
 
+    def has_new_mount(self) -> bool:
+        return bool(set(successors(self.order.socket)) - set(self.daemon.successors))
+
     def last_words(self) -> str:
         with suppress(Refused):
             journal = ("journalctl", "--quiet", "--output=cat", "--lines=1", f"_PID={self.daemon.pid}", "--boot")
@@ -448,7 +537,7 @@ class Worker:
 
     def go_back(self, cause: str) -> None:
         def begin() -> None:
-            if self.phase != "returning" and set(successors(self.order.socket)) - set(self.daemon.successors):
+            if self.phase != "returning" and self.has_new_mount():
                 self.enter("")
                 raise Refused(f"{cause}. The new version stays, because it has taken over a mount")
             self.enter("returning")
@@ -463,9 +552,17 @@ class Worker:
         except Refused as error:
             raise Refused(f"{cause}. The former version is installed again, but does not run: {error}") from None
         finally:
-            run("sync", "--file-system", self.prefix)
-            self.enter("")
+            self.end_return()
         self.report("returned", cause)
+
+    def end_return(self) -> None:
+        """It runs when the corrald of the failed version has ended, which would undo the work of the script."""
+        try:
+            run("sh", "-c", self.order.after_return)
+        except Refused as error:
+            self.report("note", f"warning: its guests may not wait for their datastores at the next boot: {error}")
+        self.sync()
+        self.enter("")
 
     def replace_daemon(self) -> None:
         """Starts the installed corrald. One that answers may be a member, and is never killed, because the other nodes
@@ -498,24 +595,21 @@ class Worker:
 # --- the commands ----------------------------------------------------------------------------------------------------
 
 
-def work(place: Path) -> None:
+def work(place: Path, *, at_boot: bool) -> None:
     os.umask(0o022)
     with (place / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if (place / "busy").exists():
-            Worker(place, lock.fileno()).work()
+            Worker(place, lock.fileno()).work(at_boot=at_boot)
 
 
 def follow(place: Path, count: int) -> dict[str, Any]:
     """Returns as soon as there is a new event or a result. `started` is set if no worker was running."""
 
     def events() -> list[Any]:
-        return [json.loads(line) for line in read(place / "events").split(b"\n")[count:-1]]
+        return list(records(place / "events"))[count:]
 
-    started = False
-    with (place / "lock").open("w") as lock, suppress(BlockingIOError):
-        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        started = (place / "busy").exists()
+    started = not is_locked(place / "lock") and (place / "busy").exists()
     command = [sys.executable, "-I", str(place / "switch.py"), "work"]
     if started and has_systemd():  # The end of a login may kill all its processes.
         options = ("--quiet", "--collect", "--description=Upgrade of corral", "-pKillMode=process")
@@ -529,7 +623,7 @@ def follow(place: Path, count: int) -> dict[str, Any]:
 
 if __name__ == "__main__":
     PLACE = Path(__file__).absolute().parent
-    if sys.argv[1] == "work":
-        work(PLACE)
+    if sys.argv[1] in ("work", "boot"):
+        work(PLACE, at_boot=sys.argv[1] == "boot")
     else:
         print(f"\n{json.dumps(follow(PLACE, int(sys.argv[2])))}")  # noqa: T201

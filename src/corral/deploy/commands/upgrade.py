@@ -1,7 +1,7 @@
 """Installs a version of corral on one machine after the other, and restarts each node (docs/operate/upgrade.md).
 
 All machines are checked before the first one changes. On each one, adapters/switch.py does the work and outlives this
-command. The same command may be repeated.
+command. The same command may be repeated, and leaves out the machines that it has finished.
 """
 
 import asyncio
@@ -20,7 +20,7 @@ from corral.base.capabilities import Capability
 from corral.base.errors import ClusterError, ConfigurationError
 from corral.base.troubles import Troubles, lines_of, refuse
 from corral.base.words import count
-from corral.corrald.fstab import BEFORE_GUESTS
+from corral.corrald.fstab import BEFORE_GUESTS, FORMER_ORDER, REVISION
 from corral.deploy.adapters import builds, packages, platforms, switch, units, wheels
 from corral.deploy.adapters.shell import Failed, Shell, last_line
 from corral.deploy.reach import checks
@@ -67,7 +67,7 @@ set -- $(df -Pk "$prefix" | tail -n 1)
 
 # It runs in the directory of the worker.
 ORDER: Final = """\
-flock --nonblock lock true || { echo "another upgrade runs there; wait for its end" >&2; exit 1; }
+flock --wait 2 lock true || { echo "another upgrade runs there; wait for its end" >&2; exit 1; }
 tar --no-same-owner -xf -
 sync order switch.py
 : > events
@@ -91,7 +91,7 @@ fi
 systemctl restart corrald && each start && echo "$places"
 """
 
-# This brings the files up to date that `corral init` of a version without RESTART has written.
+# This brings the helpers and the plugin of Proxmox VE up to date, and the files of a version without RESTART.
 REFRESH: Final = r"""
 [ "$prefix" = "$packaged" ] || "$prefix"/bin/corral install-mount-helper >/dev/null
 [ -d /run/systemd/system ] || exit 0
@@ -101,16 +101,38 @@ if [ -z "$(systemctl show --value --property=ExecReload corrald)" ] && systemctl
 fi
 line='^\s*[^#[:space:]]\S*\s+\S+\s+(fuse\.)?corral\s.*x-systemd\.requires=corrald\.service'
 ! grep -qsE "$line" /etc/fstab ||
-    sed -i --follow-symlinks -E "/$line/s/x-systemd\.requires=corrald\./x-systemd.after=corrald./" /etc/fstab
+    rewrite /etc/fstab sed -E "/$line/s/x-systemd\.requires=corrald\./x-systemd.after=corrald./"
 systemctl daemon-reload
 """
 
-# After an installation by pip, these services still have the former code. Those of Proxmox VE have the former plugin.
-# Guests are not protected while their service restarts, so the operator chooses that moment.
-RENEW: Final = r"""
-for unit in corral-metrics corral-web $loading; do systemctl --no-block try-reload-or-restart $unit || true; done
-if systemctl is-active --quiet 'corral-guests@*'; then echo guests; fi
+# A version without BOUNDED_BOOT takes the lines of a later one for its own, but lacks the service that they rely on.
+REORDER: Final = r"""
+version=$("$prefix"/bin/python3 -I -c 'import corral; print(corral.__version__)')
+if ! printf '%s\n' "$bounded_boot" "$version" | sort --version-sort --check=quiet; then
+    ! grep -qsF "$revision" /etc/fstab || rewrite /etc/fstab sed "s/$order/$former_order/; s/,$revision//"
+    rm -f /etc/systemd/system/multi-user.target.wants/corral-datastores.service
+    [ ! -d /run/systemd/system ] || systemctl daemon-reload
+fi
 """
+
+# After an installation by pip, these services still have the former code.
+RENEW: Final = r"""
+if [ "$prefix" != "$packaged" ] && [ -d /run/systemd/system ]; then
+    for unit in corral-metrics corral-web; do systemctl --no-block try-restart $unit || true; done
+fi
+"""
+
+# Every installer replaces bin/corrald, so an installation by hand makes the record invalid.
+RECORD: Final = 'stat --format="$digest %i %Z" "$prefix/bin/corrald"'
+FINISH: Final = f"""({REFRESH}){REORDER}{RENEW}
+sync --file-system /etc/
+{RECORD} > "$prefix.upgrade/finished"
+sync "$prefix.upgrade/finished"
+"""
+IS_FINISHED: Final = f'[ "$({RECORD})" != "$(cat "$prefix.upgrade/finished" || echo none)" ] || echo yes'
+
+# Guests are not protected while their service restarts, so the operator chooses that moment.
+HAS_GUESTS: Final = "if systemctl is-active --quiet 'corral-guests@*'; then echo yes; fi"
 
 
 class Installed(NamedTuple):
@@ -248,26 +270,58 @@ class Upgrade:
         shell, prefix = target.shell, target.installed.prefix
         before = _snapshot(shell)
         _require_health(before)
-        self._tell(f"{shell.name}: install {'this version' if self._package is None else self._package.name}")
+        title = "this version" if self._package is None else self._package.name
         install = packages.script(self._kind, f"{prefix}/bin/python3", prefix)
-        version = target.version * target.keeps_mounts
-        order = switch.Order(prefix, DEFAULT_SOCKET, version, install, self._kind.listing, round(self._seconds))
+        digest = packages.digest(self._kind, file, install)
+        if _run(shell, IS_FINISHED, prefix=prefix, digest=digest) == "yes":
+            self._tell(f"{shell.name}: it runs {title} already")
+        else:
+            self._tell(f"{shell.name}: install {title}")
+            self._switch(target, self._order(target, install, digest), before, file, scratch)
+        if target.installed.has_systemd and _run(shell, HAS_GUESTS) == "yes":
+            self._tell(
+                f"{shell.name}: the service of protected guests keeps its version until you run `systemctl "
+                "try-restart 'corral-guests@*'` there, which leaves the guests running"
+            )
+
+    def _order(self, target: Target, install: str, digest: str) -> switch.Order:
+        prefix = target.installed.prefix
+        begin = _script(
+            platforms.REWRITE,
+            prefix=prefix,
+            digest=digest,
+            packaged=units.PACKAGE,
+            drop_in=units.RELOAD_DROP_IN,
+            reload=units.RELOAD.format(prefix=prefix),
+            bounded_boot=Capability.BOUNDED_BOOT.since,
+            order=BEFORE_GUESTS,
+            former_order=",".join(sorted(FORMER_ORDER)),
+            revision=REVISION,
+        )
+        return switch.Order(
+            prefix,
+            DEFAULT_SOCKET,
+            target.version * target.keeps_mounts,
+            install,
+            self._kind.listing,
+            round(self._seconds),
+            after_return=begin + REORDER,
+            after_restart=begin + FINISH,
+            units="/etc/systemd/system" * target.installed.has_systemd,
+        )
+
+    def _switch(self, target: Target, order: switch.Order, before: Snapshot, file: Path, scratch: Path) -> None:
+        shell = target.shell
         send(shell, order, file, scratch)
-        kind, text = follow(shell, prefix, self._tell)
+        kind, text = follow(shell, order.prefix, self._tell)
         if kind == "returned":
             raise Troubles([f"{shell.name}: the new version has failed to start: {text}", *self._back(target, before)])
         if kind != "done":
             raise Troubles([f"{shell.name}: {text or 'its upgrade was interrupted'}", *self._database(target)])
         for line in text.splitlines() if target.keeps_mounts else self._restart_earlier(target):
             self._tell(f"{shell.name}: {line}")
-        reload = units.RELOAD.format(prefix=prefix)
-        _run(shell, REFRESH, prefix=prefix, packaged=units.PACKAGE, drop_in=units.RELOAD_DROP_IN, reload=reload)
-        is_stale = self._kind is packages.WHEEL and target.installed.has_systemd
-        if is_stale and _run(shell, RENEW, loading=platforms.LOADING_PLUGINS) == "guests":
-            self._tell(
-                f"{shell.name}: the service of protected guests has the former version until you run `systemctl "
-                "try-restart 'corral-guests@*'` there, which leaves the guests running"
-            )
+        if not target.keeps_mounts:
+            shell.run(order.after_restart, seconds=INSTALL_SECONDS)
 
     def _back(self, target: Target, before: Snapshot) -> list[str]:
         """Reads the result of a return, and describes it."""
@@ -278,7 +332,7 @@ class Upgrade:
             result = f"it has returned to version {state.version}" + ", and its mounts have stayed" * bool(places)
         except ClusterError as error:
             result = f"version {target.version} is installed again, but {error}"
-        return [f"{target.shell.name}: {result}", *_lost_order(target), *self._database(target)]
+        return [f"{target.shell.name}: {result}", *self._database(target)]
 
     def _database(self, target: Target) -> list[str]:
         """Returns the next step for a package of the system, whose database no return changes."""
@@ -305,11 +359,14 @@ class Upgrade:
         ]
 
 
+def _script(script: str, **variables: str) -> str:
+    return "".join(["set -e\n", *(f"{name}={shlex.quote(value)}\n" for name, value in variables.items()), script])
+
+
 def _run(shell: Shell, script: str, given: Path | None = None, **variables: str) -> str:
     """Runs a script with these variables of the shell, and returns its last line."""
-    settings = "".join(f"{name}={shlex.quote(value)}\n" for name, value in variables.items())
     seconds = LOOK_SECONDS if given is None else INSTALL_SECONDS
-    return last_line(shell.run(f"set -e\n{settings}{script}", given=given, seconds=seconds))
+    return last_line(shell.run(_script(script, **variables), given=given, seconds=seconds))
 
 
 def find(shell: Shell, usual: str) -> Installed:
@@ -358,20 +415,6 @@ def follow(shell: Shell, prefix: str, tell: Tell) -> tuple[switch.Kind, str]:
             return result
         seen, workers = seen + len(progress.events), workers + progress.started
     raise ClusterError(f"{shell.name}: its upgrade does not end; its journal or {prefix}.upgrade/errors shows why")
-
-
-def _lost_order(target: Target) -> list[str]:
-    """Returns the next step if the failed version has written lines of /etc/fstab that the former one cannot use."""
-    if wheels.numbers(target.version) >= wheels.numbers(Capability.BOUNDED_BOOT.since):
-        return []
-    try:
-        _run(target.shell, 'grep -qF "$option" /etc/fstab', option=BEFORE_GUESTS)
-    except Failed:
-        return []
-    return [
-        f"The guests of {target.shell.name} do not wait for their datastores at its next boot. To stay with version "
-        f"{target.version}, repeat `corral datastore add` of that version for one datastore"
-    ]
 
 
 def _is_healthy(shell: LoggedIn) -> bool:
