@@ -10,9 +10,10 @@ from corral.deploy.adapters import switch
 from corral.deploy.adapters.shell import Here
 from corral.deploy.commands import upgrade
 
+# The modules in C load much faster than their wrappers.
 # A version is a word. `broken` fails its check, and `crashing` fails after it, when it has written its fstab.
 CORRALD = """
-import corral, os, signal, socket, sys
+import corral, os, _signal as signal, _socket as socket, sys
 if corral.__version__ == "broken" or (corral.__version__ == "crashing" and "--check" not in sys.argv):
     if "--check" not in sys.argv and os.path.exists(NAME + "/fstab.new"):
         os.system(f"cp {NAME}/fstab.new {NAME}/etc/fstab; sync {NAME}/etc/fstab")
@@ -24,21 +25,22 @@ if "--check" not in sys.argv:
     listener.bind("\\0" + sys.argv[1])
     listener.listen()
     while True:
-        with listener.accept()[0] as connection:
-            try:
-                connection.send(f"{os.getpid()} {corral.__version__} {began}".encode())
-            except OSError:
-                pass
+        connection = listener._accept()[0]
+        try:
+            os.write(connection, f"{os.getpid()} {corral.__version__} {began}".encode())
+        except OSError:
+            pass
+        os.close(connection)
 """
 CORRAL = """
-import corral, os, signal, socket, sys, time
+import corral, os, _signal as signal, _socket as socket, sys, time
 def ask():
-    with socket.socket(socket.AF_UNIX) as connection:
-        try:
-            connection.connect("\\0" + NAME)
-            return connection.recv(99).decode().split()
-        except OSError:
-            return []
+    connection = socket.socket(socket.AF_UNIX)
+    try:
+        connection.connect("\\0" + NAME)
+        return connection.recv(99).decode().split()
+    except OSError:
+        return []
 if sys.argv[1] == "--version":
     print(corral.__version__)
 elif sys.argv[1] == "install-mount-helper":

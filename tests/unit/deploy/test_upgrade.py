@@ -1,6 +1,7 @@
 """`corral upgrade` with its real scripts and its worker on a temporary tree. It is interrupted at each step."""
 
 import itertools
+import marshal
 import os
 import re
 import shlex
@@ -8,6 +9,7 @@ import subprocess
 import sys
 import zipfile
 from contextlib import closing, suppress
+from importlib.util import MAGIC_NUMBER
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -22,7 +24,6 @@ from corral.deploy.commands import upgrade
 from tests.unit.deploy.imitation import Host
 
 ROOT = Path(__file__).parents[3]
-WORKER = Path(switch.__file__).read_text()
 OLD, NEW = "0.3.0", "0.4.0"
 VMS = DatastoreConfig("vms", "/dev/sdb", "/srv/vms")
 NEW_FSTAB = fstab.with_datastores("/dev/sda / ext4 defaults 0 1\n", [VMS], [fstab.BEFORE_GUESTS])
@@ -53,7 +54,11 @@ def strike(event, arguments, tree=Path(os.environ["TREE"]), steps=[]):
 LOOK_SECONDS, has_systemd = 0.02, lambda: False
 if sys.argv[1] == "work":
     sys.addaudithook(strike)
+elif sys.argv[1] == "follow" and "EACH_NOTE" not in os.environ:  # One answer for all events saves processes.
+    records = lambda path, real=records: [] if path.with_name("busy").exists() else real(path)
 """
+SOURCE = Path(switch.__file__).read_text().replace("\nif __name__", f"{FUSE}\nif __name__")
+WORKER = MAGIC_NUMBER + bytes(12) + marshal.dumps(compile(SOURCE, "switch.py", "exec"))  # It starts faster so.
 
 
 class Killed(BaseException):
@@ -74,7 +79,7 @@ class Tree(Host):
         self.fstab, self.scripts_left = directory / "etc/fstab", -1
         self.fstab.write_text(OLD_FSTAB if version == OLD else NEW_FSTAB)
         (directory / "fstab.new").write_text(NEW_FSTAB)
-        (directory / "switch.py").write_text(WORKER.replace("\nif __name__", f"{FUSE}\nif __name__"))
+        (directory / "switch.py").write_bytes(WORKER)
         patch.setenv("TREE", str(directory))
         patch.setenv("PATH", f"{directory}/programs:/usr/bin:/bin")
         patch.setattr(switch, "LOOK_SECONDS", 0.01)
@@ -177,6 +182,7 @@ def test_a_worker_is_interrupted_at_each_step(tmp_path, monkeypatch, version, fi
 
 @pytest.mark.slow
 def test_the_command_is_killed_after_each_script(tmp_path, monkeypatch):
+    monkeypatch.setenv("EACH_NOTE", "1")
     for step in itertools.count(1):
         with closing(Tree(tmp_path / str(step), monkeypatch)) as tree:
             tree.scripts_left = step
