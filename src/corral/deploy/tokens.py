@@ -105,7 +105,10 @@ class Offer(msgspec.Struct, frozen=True, tag="offer"):
 
 
 class Ready(msgspec.Struct, frozen=True, tag="ready"):
-    """The machine is suitable. This message uses the token up."""
+    """The machine is suitable. This message uses the token up, unless the machine `listens` for a test of its ports
+    and one is closed."""
+
+    listens: bool = False
 
 
 class Welcome(msgspec.Struct, frozen=True, tag="welcome"):

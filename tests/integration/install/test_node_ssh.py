@@ -104,3 +104,8 @@ def test_a_machine_is_added_maintained_replaced_and_removed(here, device, tmp_pa
     assert here.run("delta", left) == ""
     assert "delta: it is no node of this cluster any more" in corral(f"{init} --ssh delta", 1)
     assert nodes() == [(1, "beta")]
+
+    token = here.run("beta", "corral node token zeta").strip()
+    here.run("delta", "nft add rule ip wall input udp dport 7400 drop")
+    assert "beta does not reach zeta at UDP port 7400" in here.run("delta", f"! corral join {token} 2>&1")
+    assert "(zeta) is a member" in here.run("delta", f"nft delete table ip wall; corral join {token}")

@@ -4,13 +4,19 @@ import re
 import subprocess
 import sys
 from contextlib import closing
+from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
 
+from corral.base.errors import ClusterError
 from corral.config.schema import NodeConfig, parse
 from corral.deploy import firewall
+from corral.deploy.adapters.platforms import Platform
 from corral.deploy.adapters.shell import output_of
+from corral.deploy.commands.survey import Survey
+from corral.deploy.reach.hosts import Hosts
+from corral.deploy.reach.machine import Machine
 from tests.support.configurations import TEXT
 from tests.support.real import netns
 
@@ -81,3 +87,15 @@ def test_a_host_may_be_a_name_and_lack_a_link():
     config = replace(CONFIG, nodes=(NODES[0], NodeConfig(2, "new.invalid:7400")))
     assert {port.host for port in firewall.ports_of(config, 2, 1)} == {"new.invalid"}
     assert {port.host for port in firewall.ports_of(config, 1, 2)} == {"10.0.0.1"}
+
+
+def test_init_finds_a_closed_port_on_the_second_link(network):
+    shells = {1: Inside(network, 1, "counter"), 2: Inside(network, 2, "iifname eth1 udp dport 7400 drop")}
+    survey = SimpleNamespace(
+        facts=dict.fromkeys(NAMES, SimpleNamespace(running=False, platform=Platform())),
+        hosts=Hosts(NAMES, {node: Machine(shell, "") for node, shell in shells.items()}, print),
+        _asked=SimpleNamespace(names=NAMES),
+    )
+    Survey._let_meet(survey, CONFIG, 0)
+    with pytest.raises(ClusterError, match="new gets no datagrams from member"):
+        Survey._let_meet(survey, CONFIG, 1)

@@ -34,7 +34,8 @@ from corral.base.text import shortened
 from corral.base.troubles import lines_of
 from corral.config.schema import ClusterConfig
 from corral.config.text import checked, dumps
-from corral.deploy import changing, nodelist, tokens
+from corral.deploy import changing, firewall, nodelist, tokens
+from corral.deploy.adapters.shell import Here
 from corral.deploy.authority import authority_of_one, key_of_request
 from corral.deploy.certificates import authorities_in, trusted_at, with_authorities
 from corral.deploy.commands import nodes
@@ -139,6 +140,11 @@ class Admission:
         shares = [] if config.node(node).witness else shares_in(snapshot)
         return Offer(dumps(without_secrets(config)), node, shares, list(snapshot.membership.members))
 
+    def require_open_ports(self, own: NodeId) -> None:
+        config, node, _ = self._plan(self.usable())
+        if closed := firewall.closed_at_new_node(Here(), config, own, node):
+            raise ClusterError(f"a port is closed, and the token stays usable. {closed[0]}")
+
     def welcome(self) -> Welcome:
         remarks: list[str] = []
         with processes.alone(self._path.with_name("tokens.lock")):
@@ -188,6 +194,8 @@ def serve(connection: socket.socket, corrald: str, path: Path) -> str:
             tokens.send(tls, admission.offer())
             if isinstance(answer := tokens.receive(tls, Ready), Refusal):
                 return f"{name} is not ready, and its token stays usable: {answer.reason}"
+            if answer.listens:
+                admission.require_open_ports(settings.node)
             welcome = admission.welcome()
             tokens.send(tls, welcome)
         except ClusterError as error:

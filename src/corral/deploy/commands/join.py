@@ -22,7 +22,8 @@ from corral.base.text import shortened
 from corral.base.troubles import Troubles, lines_of
 from corral.config.schema import ClusterConfig, parse
 from corral.corrald.certificates import trust_of
-from corral.deploy import tokens, waiting
+from corral.deploy import firewall, tokens, waiting
+from corral.deploy.adapters import reachability
 from corral.deploy.adapters import units as unit
 from corral.deploy.adapters.shell import Here
 from corral.deploy.reach.machine import Machine
@@ -91,7 +92,8 @@ def _be_admitted(
         tokens.send(tls, Hello(token.secret, request_for(key)))
         offer = answer(tls, Offer)
         try:
-            problems = destination.problems(parse(offer.configuration, "the offered configuration"), offer.node, offer)
+            config = parse(offer.configuration, "the offered configuration")
+            problems = destination.problems(config, offer.node, offer)
         except ClusterError as error:
             problems = list(lines_of(error))
         if problems:
@@ -99,8 +101,9 @@ def _be_admitted(
                 tokens.send(tls, Refusal(shortened(problems[0], SENTENCE_MAX)))
             raise Troubles([*problems, "The token stays usable"])
         write_file(kept, key_bytes(key), 0o600)
-        tokens.send(tls, Ready())
-        return offer, answer(tls, Welcome)
+        with reachability.listening(firewall.ports_of(config, offer.node, offer.node)) as ended:
+            tokens.send(tls, Ready(listens=not ended.is_set()))  # In a repeated join, corrald may have the ports.
+            return offer, answer(tls, Welcome)
 
 
 @contextmanager

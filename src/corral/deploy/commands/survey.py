@@ -175,7 +175,8 @@ class Survey:
             except ClusterError as error:
                 troubles += lines_of(error)
         refuse(troubles)
-        self._let_meet(config)
+        for link in range(LINKS_MAX):
+            self._let_meet(config, link)
 
     def _judge(self, config: ClusterConfig, wanted: DatastoreConfig) -> None:
         samples = {self._asked.names[node]: fact.disk for node, fact in self.facts.items() if fact.disk is not None}
@@ -184,9 +185,10 @@ class Survey:
         known = (each for each in config.datastores if each.mountpoint == wanted.mountpoint)
         self.filesystem = next(known, msgspec.structs.replace(wanted, device=device))
 
-    def _let_meet(self, config: ClusterConfig) -> None:
-        """Nodes that are not running yet listen at their addresses and call each other."""
-        addresses = {node: config.node(node).address for node, fact in self.facts.items() if not fact.running}
+    def _let_meet(self, config: ClusterConfig, link: int) -> None:
+        """Nodes that are not running yet listen at their addresses on one link, and call each other."""
+        waiting = [config.node(node) for node, fact in self.facts.items() if not fact.running]
+        addresses = {each.id: address for each in waiting for address in each.addresses[link : link + 1] if address}
         if len(addresses) < 2 or not uses_ip(config.comm.provider):
             return
         met = self.hosts.only(*addresses).run(

@@ -17,11 +17,10 @@ from corral.base.troubles import refuse
 from corral.config.schema import ClusterConfig, NodeConfig, parse
 from corral.config.text import dumps
 from corral.corrald.fstab import NO_MOUNT
-from corral.deploy import agents, archives
+from corral.deploy import agents, archives, firewall
 from corral.deploy.adapters import probe
 from corral.deploy.adapters.shell import Failed, Shell
 from corral.deploy.facts import Facts
-from corral.deploy.firewall import firewalld_command
 from corral.deploy.firststate import first_states
 from corral.deploy.reach import checks, scripts
 from corral.deploy.reach.checks import Met
@@ -85,35 +84,15 @@ class Machine:
     def _network_problems(
         self, config: ClusterConfig, node: NodeId, members: Collection[NodeId], facts: Facts
     ) -> Iterator[str]:
-        address = config.node(node).address
-        others = {entry.id: entry for entry in config.nodes if entry.id in members and entry.id != node}
-        called = (f"{entry.id}={entry.address}" for entry in others.values())
-        met = checks.decode(self.name, self._probe("call", "" if facts.running else address, *called), Met)
-        if met.listen:
-            yield f"{self.name}: corrald cannot listen at {address}: {met.listen.lower()}; choose another --address"
-        for link in () if facts.running else filter(None, config.node(node).addresses[1:]):
-            if why := checks.decode(self.name, self._probe("call", link), Met).listen:
-                yield f"{self.name}: corrald cannot listen at {link}: {why.lower()}; choose another --link"
-        for entry in others.values():
-            if reason := met.unreached.get(str(entry.id)):
-                yield (
-                    f"{self.name} does not reach node {entry.id} at {entry.address}: {reason}. Let the firewalls of "
-                    "the nodes admit the new one"
-                )
+        for link, address in enumerate(() if facts.running else config.node(node).addresses):
+            if address and (why := checks.decode(self.name, self._probe("call", address), Met).listen):
+                option = "--link" if link else "--address"
+                yield f"{self.name}: corrald cannot listen at {address}: {why.lower()}; choose another {option}"
+        yield from firewall.closed_at_members(self._shell, config, node, members)
 
-    def closed_port(self, config: ClusterConfig, node: NodeId) -> Iterator[str]:
-        """Yields the reason why this member cannot call a new node. Nothing listens there yet, so a refused connection
-        shows that no firewall is in the way."""
-        entry = config.node(node)
-        for reason in checks.decode(
-            self.name, self._probe("call", "", f"{node}={entry.address}"), Met
-        ).unreached.values():
-            if reason != "connection refused":
-                yield (
-                    f"{self.name} does not reach {entry.name} at {entry.address}: {reason}. Let the firewall of "
-                    f"{entry.name} admit {config.open_ports(node)} from the other nodes. For firewalld: "
-                    f"{firewalld_command(config, node)}"
-                )
+    def closed_ports(self, config: ClusterConfig, member: NodeId, node: NodeId, new: Shell) -> list[str]:
+        """Returns the reasons why this member cannot call a new node on the machine `new`, where no corrald runs."""
+        return firewall.closed_at_new_node(self._shell, config, member, node, new)
 
     def has_files(self, config: ClusterConfig, node: NodeId) -> bool:
         """Returns whether corrald has run here as that node."""

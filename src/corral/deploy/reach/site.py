@@ -271,10 +271,10 @@ class SshNewcomer:
     def _closed_port(self, config: ClusterConfig, node: NodeId, members: Sequence[NodeId]) -> list[str]:
         """Lets one member call the machine. An addition needs no login on a member, so a failed one is no problem."""
         others = [entry for entry in config.nodes if entry.id in members and entry.id != node]
-        if others and uses_ip(config.comm.provider):
+        if others and uses_ip(config.comm.provider) and not self._machine.is_running():
             member = min(others, key=lambda entry: entry.id != self._site.own_node)
             with suppress(ClusterError):
-                return list(self._site.machine(member).closed_port(config, node))
+                return self._site.machine(member).closed_ports(config, member.id, node, self._shell)
         return []
 
     def _trusted(self) -> list[bytes]:
