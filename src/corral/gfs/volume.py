@@ -73,8 +73,8 @@ class VolumeOptions:
     once for each of the first DAMAGED_MAX damaged blocks. `discard`: freed blocks are discarded in the background, and
     `discard_failed(reason)` reports an error of that. `relatime`: access times are kept (ops/accesstimes.py).
     `dirsync`: a change of names or attributes is committed before its reply. Its glocks stay held meanwhile, so that
-    the reply is not outdated. `sync`: every change is durable before its reply. `idle_commit`: a pause of the changes
-    begins a commit (space/commits.py). `pages_lost(file, reason)` reports changes of a mapping that could not be
+    the reply is not outdated. `sync`: every change is durable before its reply. `idle_commit`: a pause or finished
+    work begins a commit (space/commits.py). `pages_lost(file, reason)` reports changes of a mapping that could not be
     stored. With `journal_skipped(reason)`, a damaged journal is left out. That is only for a mount on an overlay."""
 
     def __init__(
@@ -535,6 +535,7 @@ class Volume:
                 self.uncharged(inode)
         if inode.reported_in != inode.transaction and not (times_only and (inode.data is None or inode.data.is_clean)):
             inode.reported_in = inode.transaction
+            journal.running.has_finished_work |= inode.is_directory
             self.report_change(inode)
 
     def touch_group(self, rgrp: Rgrp) -> None:

@@ -76,7 +76,7 @@ class MountOptions(NamedTuple):
     relatime: bool = False  # an open for reading sets the access time after a change, and once a day
     dirsync: bool = False  # changes of names and attributes are durable when their calls return
     sync: bool = False  # every change is durable when its call returns
-    idle_commit: bool = True  # changes become durable as soon as they pause
+    idle_commit: bool = True  # changes become durable as soon as they pause or are finished
     context: str = ""  # SELinux gives all files this label. It is between double quotes, because it may have commas.
 
     def __str__(self) -> str:

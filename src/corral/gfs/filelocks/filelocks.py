@@ -4,7 +4,7 @@ from collections.abc import Callable
 from errno import ENOLCK
 from typing import Final, final
 
-from corral.api.gfs import LockRange
+from corral.api.gfs import O_TRUNC, LockRange
 from corral.gfs.cache.restartstate import HeldLock
 from corral.gfs.filelocks.flocks import Flocks
 from corral.gfs.filelocks.recordlocks import RecordLocks
@@ -72,7 +72,14 @@ class FileLocks:
             lock = LockRange(kept.start, kept.end, kept.type, held.pid)
             await self.records.set(PLOCK, kept.file, held.owner, held.handle, lock, wait=False, is_patient=True)
 
+    def _note_close(self, handle: int) -> None:
+        """Has the changes of a file committed soon when a writer closes it (GFS-157)."""
+        found, running = self.handles.by_number.get(handle), self.volume.journal.running
+        if found is not None and (found.writable or found.flags & O_TRUNC):
+            running.has_finished_work |= found.inode.transaction == running.number
+
     async def flush(self, ino: int, handle: int, lock_owner: int) -> None:
+        self._note_close(handle)
         await self.records.drop_owner(PLOCK, self.handles.inode_of(ino, handle).number, lock_owner)
 
     async def release(self, ino: int, handle: int, flock_owner: int | None) -> None:
@@ -81,6 +88,7 @@ class FileLocks:
         found = self.handles.by_number.get(handle)
         if found is None:
             return
+        self._note_close(handle)
         number = found.inode.number
         try:
             await self.records.drop_handle(PLOCK, number, handle)

@@ -122,6 +122,7 @@ class Transaction:
         self.to_zero: list[int] = []  # the freed dinodes that are overwritten with zeros
         self.when_durable: list[Callable[[], None]] = []  # make freed blocks available
         self.times_only = True  # nothing but times of files has changed
+        self.has_finished_work = False  # It changes a directory, or a file that a writer has closed since.
         # The number of a flush of the device that must come before the commit, or of a later one; see `_hand_over`.
         self.flush_first = 0
 

@@ -1,7 +1,12 @@
 """Commits without fsync: every change is durable after `VolumeOptions.commit_ns` at the latest.
 
 A mount also commits when it has had no change for QUIET (GFS-92). No operation sets a timer for that: while a
-transaction runs, one timer looks at a mark of the journal. Steady work therefore causes no further commit.
+transaction runs, one timer looks at a mark of the journal. Steady writes to open files therefore cause no further
+commit.
+
+Programs take a closed file or a changed name for done, and a mount with guests never pauses. So the second look that
+finds such work begins a commit (GFS-157). Looks during the previous commit do not count, so that a slow disk has time
+for other requests between two commits.
 
 The periodic commit publishes this slot's changes of the totals when they are due, so that this needs no commit of
 its own. While nothing changes, the journal still gets a header every SIGN_INTERVAL, which shows other machines that
@@ -50,6 +55,7 @@ class PeriodicCommits:
         self._totals_due: Instant = volume.world.now() + PUBLISH_INTERVAL
         self._look_timer: Timer | None = None
         self._quiet_from: Instant = 0  # The last look that found work was at this time.
+        self._finished_in = 0  # A look has found finished work in this transaction.
         self._sign_timer: Timer | None = None
         self._signed = 0  # the number of commits when the sign timer was set
 
@@ -62,7 +68,7 @@ class PeriodicCommits:
         self._sign_timer = volume.world.call_at(volume.world.now() + SIGN_INTERVAL, self._sign_due)
 
     def begun(self) -> None:
-        """A transaction has begun, so a commit is due after `commit_ns`, or in the next pause."""
+        """A transaction has begun, so a commit is due after `commit_ns`, or earlier by `_look`."""
         volume = self.volume
         assert volume.changes.level != CLOSED or volume.changes.under_way, "GFS-36"
         if self._commit_timer is None and volume.refusal is None:
@@ -83,10 +89,13 @@ class PeriodicCommits:
             return
         if journal.is_changed or self._is_busy():
             journal.is_changed, self._quiet_from = False, now
-        if now - self._quiet_from < QUIET:
+        running = journal.running
+        if now - self._quiet_from < QUIET and self._finished_in != running.number:
+            if running.has_finished_work and journal.durable >= running.number - 1:
+                self._finished_in = running.number
             self._look_timer = volume.world.call_at(now + LOOK_INTERVAL, self._look)
         else:
-            volume.world.spawn(self._commit_in_pause(), "gfs: commit in a pause")
+            volume.world.spawn(self._commit_early(), "gfs: early commit")
 
     def _is_busy(self) -> bool:
         """Returns whether work goes on that the journal does not see. Writers wait for the disk, or writes under a
@@ -96,7 +105,7 @@ class PeriodicCommits:
             return True
         return volume.grants.is_written and journal.running.times_only and not volume.data.dirty
 
-    async def _commit_in_pause(self) -> None:
+    async def _commit_early(self) -> None:
         if self.volume.refusal is None:
             with suppress(OSError):  # the journal itself has reported it
                 await self.volume.journal.commit()

@@ -2,11 +2,12 @@
 
 import pytest
 
-from corral.api.gfs import FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, FLAG_NODUMP, O_DIRECT, ROOT
+from corral.api.gfs import FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, FLAG_NODUMP, O_DIRECT, O_RDONLY, ROOT
 from corral.base.time import MILLISECOND, SECOND
 from corral.gfs import filesystem
 from corral.gfs.cache.grants import BlockRange, Grants
 from corral.gfs.disk.format import BLOCK
+from corral.gfs.filelocks.filelocks import FileLocks
 from corral.gfs.ops.files import FileOperations
 from corral.gfs.space.commits import PeriodicCommits
 from corral.gfs.volume import Volume, VolumeOptions
@@ -113,10 +114,12 @@ def test_plant_fsync_takes_no_glock(patch):
 @pytest.mark.parametrize("idle_commit", [True, False])
 def test_a_pause_of_the_changes_makes_them_durable(idle_commit):
     m = Mounted(options=VolumeOptions(idle_commit=idle_commit))
-    m.write("f", CONTENT)
+    m.touch("f")
+    m.sync()
+    m.put(m.open("f")[1], 0, CONTENT)
     wait(m, 80 * MILLISECOND)
     m.crash()
-    assert (m.ls("") == ["f"] and m.read("f") == CONTENT) == idle_commit, "GFS-92"
+    assert (m.read("f") == CONTENT) == idle_commit, "GFS-92"
 
 
 @caught_by("GFS-92", lambda: test_a_pause_of_the_changes_makes_them_durable(idle_commit=True))
@@ -138,6 +141,75 @@ def test_steady_writes_cause_no_commit(flags):
             m.put(handle, 0, bytes(BLOCK))
         wait(m, 40 * MILLISECOND)
     assert m.volume.journal.counts["commits"] == before, "GFS-92"
+
+
+def fill_image(m, handle, milliseconds):
+    """Writes into a hole of `image` every 5 ms, as a guest does."""
+    for _ in range(milliseconds // 5):
+        m.put(handle, m.volume.inodes.by_number[m.ino("image")].size + BLOCK, b"g" * BLOCK)
+        wait(m, 5 * MILLISECOND)
+
+
+def with_guest(**options):
+    m = Mounted(options=VolumeOptions(**options))
+    m.write("f", CONTENT)
+    m.touch("image")
+    m.sync()
+    return m, m.open("image", O_RDWR | O_DIRECT)[1]
+
+
+def overwrite(m, close):
+    ino, handle = m.open("f")
+    m.put(handle, 0, b"new")
+    m.run(close(ino, handle, 1))
+
+
+FINISHED = {
+    "close of one descriptor": lambda m: overwrite(m, m.fs.flush),
+    "end of the open file": lambda m: overwrite(m, m.fs.release),
+    "new file": lambda m: m.write("g", CONTENT),
+    "rename": lambda m: m.mv("f", "g"),
+    "unlink": lambda m: m.rm("f"),
+}
+
+
+@pytest.mark.parametrize(("after", "idle_commit"), [(0, True), (30, True), (45, True), (30, False)])
+@pytest.mark.parametrize("change", FINISHED)
+def test_a_finished_change_is_soon_durable_beside_a_guest(change, after, idle_commit):
+    def state():
+        return {name: m.read(name) for name in m.ls("") if name != "image"}
+
+    m, image = with_guest(idle_commit=idle_commit)
+    fill_image(m, image, after)
+    FINISHED[change](m)
+    fill_image(m, image, 55)
+    confirmed = state()
+    m.crash()
+    assert (state() == confirmed) == idle_commit, "GFS-157"
+
+
+@caught_by("GFS-157", lambda: test_a_finished_change_is_soon_durable_beside_a_guest("end of the open file", 30, True))
+def test_plant_a_closed_file_waits_for_a_pause(patch):
+    patch.setattr(FileLocks, "_note_close", lambda *_: None)
+
+
+def test_finished_changes_share_their_commits_and_a_guest_causes_none():
+    def commits_in_half_a_second(work):
+        before = m.volume.journal.durable
+        for index in range(100):
+            work(index)
+            fill_image(m, image, 5)
+        return m.volume.journal.durable - before
+
+    def close_without_a_change(_index):
+        m.run(m.fs.release(*m.open("image", O_RDONLY | O_DIRECT), None))
+        m.run(m.fs.release(*m.open("f"), None))
+
+    m, image = with_guest()
+    fill_image(m, image, 100)
+    assert commits_in_half_a_second(close_without_a_change) == 0, "GFS-92"
+    assert 9 <= commits_in_half_a_second(lambda index: m.write(str(index), b"x")) <= 10, "GFS-157"
+    assert commits_in_half_a_second(close_without_a_change) <= 1, "GFS-92"
 
 
 def punch(m, handle):
