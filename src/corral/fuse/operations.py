@@ -34,7 +34,17 @@ from corral.base.world import Buffer
 from corral.fuse import protocol as p
 from corral.fuse import replies
 from corral.fuse.coherence.applied import SetattrReplies
-from corral.fuse.ioctl import alignment, cloning, fileflags, freezing, growing, quotas, scrubbing, trimming
+from corral.fuse.ioctl import (
+    acknowledging,
+    alignment,
+    cloning,
+    fileflags,
+    freezing,
+    growing,
+    quotas,
+    scrubbing,
+    trimming,
+)
 from corral.fuse.restart.detours import Detours
 from corral.fuse.restart.ledger import DIRECTORY, FLAGS, Ledger
 from corral.fuse.restart.losses import report_loss
@@ -121,7 +131,7 @@ class FuseOperations:
         self.stakes.note_sync(node)
         if self._ledger.lost.at or node == ROOT:
             has_detour = bool(self._ledger.lost.at) and self._detours is not None and self._detours.take(node)
-            report_loss(self._ledger, node, head[6], has_detour=has_detour)
+            report_loss(self._ledger, node, head[4], head[6], is_syncfs=head[1] == p.SYNCFS, has_detour=has_detour)
         return b""
 
     # --- the kernel's references ---------------------------------------------------------------------------------
@@ -393,6 +403,8 @@ class FuseOperations:
             return replies.ioctl_out(0) + await cloning.serve(self._cloning, kernel_asks=self._asked_to_copy)
         if command == quotas.IOCTL.command:
             return replies.ioctl_out(0) + await quotas.serve(self.filesystem, node, _caller(head), request)
+        if command == acknowledging.IOCTL.command:
+            return replies.ioctl_out(0) + acknowledging.serve(self._ledger, head[4])
         if command not in (
             p.IOCTL_ADD_JOURNALS,
             growing.IOCTL.command,

@@ -779,7 +779,7 @@ def lost_changes(mount: MountCondition, site: Site, node: NodeId) -> str:
     assert loss is not None
     return (
         f"the mount {mount.mountpoint} on {site.node(node)} has failed{_at(loss.at)} with unsynced changes of "
-        f"{count(loss.files, 'file')}; check what programs wrote there in the seconds before"
+        f"{count(loss.files, 'file')}"
     )
 
 

@@ -32,6 +32,7 @@ from corral.monitor.datastores import configured_datastores
 from corral.monitor.findings import HealthFinding
 from corral.monitor.guests import check_guests
 from corral.monitor.hostchecks import Failed, check_hosts
+from corral.monitor.losses import ChangesLost
 from corral.monitor.ownmounts import waiting_for
 from corral.monitor.remedies import removal_of
 from corral.monitor.scrubs import last_scrubs
@@ -193,7 +194,7 @@ def _losses(snapshot: Snapshot, site: Site) -> Iterator[str]:
     for node, state in sorted(snapshot.known.items()):
         for mount in _condition(state).mounts:
             if mount.lost_changes is not None:
-                yield findings.lost_changes(mount, site, node)
+                yield ChangesLost(mount).line(site, node)
 
 
 def _waits_for_resume(mount: MountCondition) -> bool:
@@ -466,6 +467,8 @@ def _mounts(
             continue  # This node has not got the newest configuration yet.
         if role is None or not (role.standby or role.witness) or not _waits_for_resume(mount):
             yield from _mount(node, mount, datastore.name if datastore else "", node_waits=not state.membership.active)
+        if mount.lost_changes is not None and _condition(state).now < mount.lost_changes.at + DAY:
+            yield CheckCode.CHANGES_LOST, node, ChangesLost(mount)
 
 
 def _mount(node: NodeId, mount: MountCondition, datastore: str = "", *, node_waits: bool = False) -> Failed:

@@ -55,6 +55,7 @@ class CheckCode(StrEnum):
     PROXMOX_STORAGE_LOST = "PROXMOX_STORAGE_LOST"
     PROGRAMS_BARRED = "PROGRAMS_BARRED"
     LOOP_DEVICE_DEAD = "LOOP_DEVICE_DEAD"
+    CHANGES_LOST = "CHANGES_LOST"
     MAPPED_WRITES_LOST = "MAPPED_WRITES_LOST"
     STATE_DISK_LOW = "STATE_DISK_LOW"
     FENCE_MAY_FAIL = "FENCE_MAY_FAIL"
@@ -127,7 +128,7 @@ class HealthCheck(msgspec.Struct, frozen=True, kw_only=True):
 class Verdict(msgspec.Struct, frozen=True):
     """The result of all health checks. `checks` are in the order of their codes, so the worst one is the first.
     `maintenance` has a sentence for each node on standby, and `scrubs` one for the last scrub of each filesystem.
-    `losses` has one for each mount that has lost changes in a failure."""
+    `losses` has one for each mount that has lost changes in a failure, until that is acknowledged."""
 
     status: Health
     checks: tuple[HealthCheck, ...] = ()

@@ -229,6 +229,7 @@ def test_the_mount_point_outlives_a_crash_of_corrald(cluster: Cluster) -> None:
     assert cluster.run("beta", f"findmnt -no ID,MAJ:MIN {PLACE}") == mount
     assert cluster.groups("beta") == {"srv-data.mount"}
     assert cluster.below("beta") == ""
+    cluster.run("beta", f"corral gfs ack {PLACE}")
     cluster.wait_healthy()
     cluster.run("beta", f"sync {PLACE}/beta || sync {PLACE}/beta")  # The first call fails if the last write was lost.
     cluster.start_writer("beta")

@@ -2,7 +2,9 @@
 (docs/internals/design/restart.md)."""
 
 import asyncio
+import json
 import os
+import shlex
 import signal
 import subprocess
 
@@ -188,11 +190,23 @@ def test_a_script_learns_that_its_command_has_lost_a_change(cluster):
         pytest.fail("no crash has lost the change")
     later = cluster.puppet(1, "setsid")
     assert script("os.listdir()") == "EIO"
-    assert [later(sync(attempt)), later(sync(attempt)), later(sync("."))] == ["EIO", None, None]
+    assert [later(sync(attempt)), later(sync(attempt)), later(sync("."))] == ["EIO", None, "EIO"]
     assert [earlier(sync(".")), earlier(sync("."))] == ["EIO", None]
     assert [later(sync(f"{attempt}/before/below")) for _ in range(2)] == ["EIO", None], "FUSE-30"
     health = ("--socket", str(cluster.layout.node(2).socket), "health")
     until(lambda: "[loss] the mount" in command(*health, check=False).stdout, "the loss in health (FUSE-31)")
+    cluster.restart(1)
+    by_ssh = "subprocess.run(['setsid', '-w', 'sync', '.'], capture_output=True).returncode"
+    assert [later(by_ssh), later(by_ssh), later(sync("."))] == [1, 0, None], "FUSE-35"
+
+    def warnings():
+        checks = json.loads(command(*health, "--json", check=False).stdout)["checks"]
+        return [check for check in checks if check["code"] == "CHANGES_LOST"]
+
+    ack = shlex.split(until(warnings, "the warning")[0]["command"])[1:]
+    assert "is acknowledged" in command(*ack).stdout
+    assert not warnings()
+    assert json.loads(command(*ack, "--json").stdout) == {"at": 0, "files": 0}
 
 
 def sync(path):

@@ -2,9 +2,10 @@
 clock stands still, so only a sync makes a change durable."""
 
 import errno
+import json
 import os
 import subprocess
-from contextlib import closing
+from contextlib import closing, contextmanager
 from fcntl import F_RDLCK, F_UNLCK
 from unittest import mock
 
@@ -14,7 +15,7 @@ from corral.api.gfs import INO_MASK, RENAME_EXCHANGE, ROOT
 from corral.fuse import operations, replies
 from corral.fuse import protocol as p
 from corral.fuse.coherence.applied import SetattrReplies
-from corral.fuse.ioctl import fileflags
+from corral.fuse.ioctl import acknowledging, fileflags
 from corral.fuse.operations import FuseOperations
 from corral.fuse.restart import detours, losses, stakes
 from corral.fuse.restart.ledger import RECORD_LOCKED, Ledger
@@ -25,6 +26,14 @@ from tests.support.plants.beside import caught_by
 
 pytestmark = pytest.mark.interpreted
 BIG = b"x" * 10_000
+
+
+@contextmanager
+def program(name):
+    argv, pipe = ["sh", "-c", f"printf {name} > /proc/self/comm; echo; read line"], subprocess.PIPE
+    with subprocess.Popen(argv, stdin=pipe, stdout=pipe, start_new_session=True) as process:
+        process.stdout.readline()
+        yield process.pid
 
 
 class Server:
@@ -57,8 +66,35 @@ class Server:
         self.mounted.crash()
         self._serve()
 
-    def ask(self, opcode, node, *body, pid=None):
-        head = (0, opcode, 2, node, 0, 0, pid or os.getpid(), 0, 0)
+    def restart(self):
+        """Passes the ledger on, as a planned restart does."""
+        with closing(self.ledger) as old:
+            self.ledger = Ledger(os.dup(old.fd))
+        self.ledger.load()
+        self._serve()
+
+    def lose(self, now=1):
+        self.write(b"old")
+        self.crash(now)
+
+    def reports(self, name, *, user=0, opcode=p.FSYNCDIR):
+        """Returns whether a sync of the root fails for a program of this name in a new session."""
+        with program(name) as pid:
+            try:
+                self.ask(opcode, ROOT, 0, 0, 0, pid=pid, user=user)
+            except OSError as error:
+                if error.errno != errno.EIO:
+                    raise
+                return True
+        return False
+
+    def acknowledge(self, user=0):
+        ioctl = acknowledging.IOCTL
+        reply = self.ask(p.IOCTL, ROOT, 0, 0, ioctl.command, 0, ioctl.size, ioctl.size, bytes(ioctl.size), user=user)
+        return json.loads(reply[-ioctl.size :])
+
+    def ask(self, opcode, node, *body, pid=None, user=0):
+        head = (0, opcode, 2, node, user, 0, pid or os.getpid(), 0, 0)
         return self.mounted.run(self.operations.table[opcode](node, head, body))
 
     def node(self, *names):
@@ -293,9 +329,9 @@ def test_a_new_file_in_the_block_of_a_lost_one_has_lost_nothing(server):
 
 def test_a_sync_of_the_root_fails_once_for_each_session_from_before_the_loss(server):
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE, start_new_session=True) as earlier:
-        server.write(b"old")
-        assert losses.remember_files(server.ledger)
+        server.lose()
         losses.remember_sessions(server.ledger, [os.getsid(0), earlier.pid], ticks_now())
+        assert server.reports("cat")
         with subprocess.Popen(["cat"], stdin=subprocess.PIPE, start_new_session=True) as later:
             server.sync(pid=later.pid)
             server.ledger.sessions.put(later.pid + 1, 1, 0)  # An earlier session has had its number.
@@ -304,6 +340,63 @@ def test_a_sync_of_the_root_fails_once_for_each_session_from_before_the_loss(ser
             with fails(errno.EIO):
                 server.sync(pid=pid)
             server.sync(pid=pid)
+
+
+def test_the_first_sync_command_of_each_user_reports_a_loss_in_any_session():
+    with closing(Server()) as server:
+        assert not server.reports("sync")
+        for _ in range(2):
+            server.lose()
+            for name, user in (("sync", 1000), ("sqlite3", 1000), ("sqlite3", 0), ("sync", 0)):
+                for is_first in (True, False):
+                    server.crash()  # This failure loses nothing.
+                    server.restart()
+                    assert server.reports(name, user=user) == is_first, "FUSE-35"
+            assert not server.reports("postgres")
+
+
+@caught_by("FUSE-35", test_the_first_sync_command_of_each_user_reports_a_loss_in_any_session)
+def test_plant_any_user_uses_up_the_report(patch):
+    patch.setattr(losses, "_key_of_user", lambda _ledger, _user, kind: kind)
+
+
+@caught_by("FUSE-35", test_the_first_sync_command_of_each_user_reports_a_loss_in_any_session)
+def test_plant_any_program_uses_up_the_report(patch):
+    patch.setattr(losses, "_is_command", lambda _thread: True)
+
+
+def test_a_sync_whose_error_may_be_discarded_leaves_the_report_of_the_command(server):
+    server.lose()
+    assert [server.reports("backup", opcode=p.SYNCFS) for _ in range(2)] == [True, False]
+    calls = (p.SYNCFS, p.SYNCFS, p.FSYNCDIR, p.SYNCFS)
+    assert [server.reports("sync", opcode=opcode) for opcode in calls] == [True, True, True, False], "FUSE-35"
+
+
+def test_many_users_neither_fill_the_ledger_nor_use_up_the_report_of_root(server, monkeypatch):
+    server.lose()
+    monkeypatch.setattr(losses, "ROWS_MAX", len(server.ledger.sessions.at) + 1)
+    assert [server.reports("sync", user=user) for user in (1, 1, 2, 3, 0, 0)] == [True, False] * 3
+    assert len(server.ledger.sessions.at) == losses.ROWS_MAX + 2
+
+
+def test_only_an_operator_acknowledges_a_loss_and_only_the_last_one():
+    with closing(Server()) as server:
+        assert server.acknowledge() == [0, 0]
+        for now in (1000, 2000):
+            server.lose(now)
+            assert server.reports("sync", user=now)
+            with fails(errno.EPERM):
+                server.acknowledge(user=os.geteuid() + 1)
+            assert server.acknowledge() == [now, 1], "FUSE-31"
+            server.crash()
+            server.restart()
+            assert losses.last_loss(server.ledger) == (0, 0), "FUSE-31"
+            assert server.reports("sync"), "FUSE-35"
+
+
+@caught_by("FUSE-35", test_only_an_operator_acknowledges_a_loss_and_only_the_last_one)
+def test_plant_an_acknowledgement_hides_the_loss_from_programs(patch):
+    patch.setattr(losses, "acknowledge", lambda ledger: losses.count_loss(ledger, 0, 0))
 
 
 def test_a_crash_that_loses_nothing_fails_no_sync(server):
@@ -358,4 +451,4 @@ def test_a_record_lock_is_at_stake_until_its_last_range_is_released(server):
     assert marked_after(p.SETLK, second, 7, 0, 9, F_UNLCK, 0, 0, 0) == []
     assert marked_after(p.SETLK, first, 7, 0, 9, F_RDLCK, 1, 0, 0) == [first]
     assert marked_after(p.FLUSH, second, 0, 0, 7) == []
-    assert mark_losses(server.ledger) == (set(), set())
+    assert not any(mark_losses(server.ledger))

@@ -214,6 +214,7 @@ tests:
       - {series: 'corral_health_check{job="corral",instance="a",code="FILESYSTEM_NEARLY_FULL",severity="warning"}', values: 0x10 1x70}
       - {series: 'corral_health_check{job="corral",instance="a",code="DIRECT_IO_SLOW",severity="warning"}', values: 0x10 1x70}
       - {series: 'corral_health_check{job="corral",instance="a",code="KERNEL_LACKS_LOCK",severity="warning"}', values: 0x10 1x70}
+      - {series: 'corral_health_check{job="corral",instance="a",code="CHANGES_LOST",severity="warning"}', values: 0x10 1x70}
       - {series: 'corral_health_check{job="corral",instance="a",code="MAPPED_WRITES_LOST",severity="warning"}', values: 0x10 1x70}
       - {series: 'corral_health_check{job="corral",instance="a",code="DISCARD_FAILED",severity="warning"}', values: 0x10 1x70}
       - {series: 'corral_health_check{job="corral",instance="a",code="PATH_LOST",severity="warning"}', values: 0x10 1x70}
@@ -516,6 +517,14 @@ tests:
           - exp_labels: {severity: ticket, cluster: home, code: KERNEL_LACKS_LOCK}
             exp_annotations:
               summary: A mount of cluster home cannot wait for the kernel's lock of a file
+              description: *health
+      - {eval_time: 11m, alertname: CorralChangesLost}
+      - eval_time: 75m
+        alertname: CorralChangesLost
+        exp_alerts:
+          - exp_labels: {severity: ticket, cluster: home, code: CHANGES_LOST}
+            exp_annotations:
+              summary: A mount of cluster home has lost changes in a failure
               description: *health
       - {eval_time: 11m, alertname: CorralMappedWritesLost}
       - eval_time: 75m

@@ -206,6 +206,7 @@ FAULTS = [
     ("FILESYSTEM_DAMAGED", mounted(damaged_journal="journal 1: a commit"), 2, "corral gfs fsck /dev/sdb"),
     ("KERNEL_LACKS_LOCK", mounted(kernel_lack="the mount cannot open its files by handle"), 2, "uname -r"),
     ("DIRECT_IO_SLOW", mounted(direct_off="there is no memory", in_fstab=True), 2, "mount /srv/data"),
+    ("CHANGES_LOST", mounted(lost_changes=ChangeLoss(NOW, 3)), 2, "corral gfs ack /srv/data"),
     ("MAPPED_WRITES_LOST", mounted(lost_pages=PageLoss(1, "/array (inode 7)", "Disk quota exceeded")), 2, ""),
     ("DISCARD_FAILED", mounted(discard_error="the host is full"), 2, "corral gfs trim /srv/data"),
     ("PATH_LOST", mounted(lun=LunState(paths=2, working_paths=1)), 2, "corral gfs check-device /dev/sdb"),
@@ -544,6 +545,12 @@ def test_a_loss_of_changes_is_shown_with_its_node_its_time_and_its_files():
         "[loss] the mount /srv/data on node 2 (beta) has failed at 1970-01-02 00:00:00 UTC with unsynced changes of "
         "3 files; check what programs wrote there in the seconds before",
     ]
+
+
+@pytest.mark.parametrize(("age", "status"), [(-60, "warning"), (86399, "warning"), (86400, "ok")])
+def test_a_loss_of_changes_is_a_warning_for_a_day(age, status):
+    verdict = verdict_of(mounted(lost_changes=ChangeLoss(NOW - age, 3)))
+    assert (verdict.status, len(verdict.losses)) == (status, 1)
 
 
 def test_only_the_mounts_that_standby_keeps_away_are_maintenance():

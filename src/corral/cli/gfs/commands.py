@@ -11,6 +11,7 @@ import click
 from corral.asking import answer_to
 from corral.base.capabilities import Capability
 from corral.cli.commands import Commands
+from corral.cli.gfs.ack import ack
 from corral.cli.gfs.clone import clone
 from corral.cli.gfs.disks import check_device
 from corral.cli.gfs.freeze import freeze, thaw
@@ -55,6 +56,7 @@ gfs.add_command(openers)
 gfs.add_command(tune)
 gfs.add_command(freeze)
 gfs.add_command(thaw)
+gfs.add_command(ack)
 
 
 @gfs.command()

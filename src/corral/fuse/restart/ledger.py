@@ -142,7 +142,8 @@ class Ledger:
     lineage     a process, its start time, and its parent if that is in the same session
     changed     the inode number of a file whose changes are not durable, its generation, and the transaction
     lost        the inode number of a file whose next sync reports a loss, and its generation
-    sessions    the number of a session that has not learnt of a loss, plus 1, and the time of that loss
+    sessions    the number of a session that has not learnt of a loss, plus 1, and the time of that loss;
+                losses.py also keeps here which users have learnt of it
     loops       the number of a dead loop device, plus 1, and the number of its attachment
     """
 

@@ -3,16 +3,29 @@
 FUSE-17  After a failure that has lost a change of a file, the next fsync of that file on this node fails with EIO,
          unless only programs that had it open for direct writes have made the change. The next fsync of the root
          directory, or SYNCFS, fails for each session that began before the failure.
-FUSE-31  Until the unmount, a mount reports the time of its last failure that has lost changes, and the number of files.
+FUSE-31  A mount reports the time of its last failure that has lost changes, and the number of files, until an operator
+         acknowledges that loss or unmounts.
+FUSE-35  After such a failure, the first fsync of the root directory by each user's command `sync` fails with EIO, in
+         any session. No other user, no other program and no SYNCFS uses up that report. The other programs of each
+         user share a second report.
 """
 
 import errno
 import os
 from collections.abc import Iterable
+from typing import Final
 
 from corral.api.gfs import INO_MASK, O_DIRECT, ROOT
 from corral.fuse.restart.ledger import CLOSED, DEAD, DETOUR, LOST_AT, LOST_FILES, NEW_FROM, REPORTED, RETIRED, Ledger
+from corral.real.proc.procfs import name_of
 from corral.real.proc.tree import process_of, read_process
+
+# These keys share the table of the sessions, which also a guardian without Capability.LOSS_ACK clears at each loss.
+ACKNOWLEDGED: Final = 1 << 61
+COMMAND_INFORMED: Final = 1 << 60  # This is added to the id of a user whose command `sync` has reported the loss.
+PROGRAM_INFORMED: Final = 1 << 59  # This is the same for the other programs of a user.
+ROWS_MAX: Final = 1 << 15  # With so many rows, all further users but root count as OTHER_USERS.
+OTHER_USERS: Final = 1 << 32
 
 
 def changed_files(ledger: Ledger) -> set[int]:
@@ -25,8 +38,13 @@ def count_loss(ledger: Ledger, files: int, now: int) -> None:
 
 
 def last_loss(ledger: Ledger) -> tuple[int, int]:
-    """Returns the time of the last loss in seconds since 1970, or 0, and the number of its files."""
-    return ledger.words[LOST_AT], ledger.words[LOST_FILES]
+    """Returns the time of the last loss in seconds since 1970, and the number of its files. Both are 0 if there is
+    none, or if it is acknowledged."""
+    return (0, 0) if ACKNOWLEDGED in ledger.sessions.at else (ledger.words[LOST_AT], ledger.words[LOST_FILES])
+
+
+def acknowledge(ledger: Ledger) -> None:
+    ledger.sessions.put(ACKNOWLEDGED, 0, 0)
 
 
 def remember_files(ledger: Ledger) -> bool:
@@ -60,17 +78,17 @@ def open_generations(ledger: Ledger) -> dict[int, int]:
 
 
 def remember_sessions(ledger: Ledger, sessions: Iterable[int], now: int) -> None:
-    """Records that these sessions have yet to learn of a loss. Session 0 stands for the callers that /proc does not
-    show."""
+    """Records that these sessions, all users and the operator have yet to learn of a loss. Session 0 stands for the
+    callers that /proc does not show."""
     ledger.sessions.clear()
     for session in {0, *sessions}:
         ledger.sessions.put(session + 1, now, 0)
 
 
-def report_loss(ledger: Ledger, node: int, thread: int, *, has_detour: bool) -> None:
+def report_loss(ledger: Ledger, node: int, user: int, thread: int, *, is_syncfs: bool, has_detour: bool) -> None:
     """Raises EIO if a sync of this file by this thread is the one that reports a loss."""
     is_lost = bool(ledger.lost.at) and _take_file(ledger, node)
-    if (node == ROOT and _take_session(ledger, thread)) or is_lost or has_detour:
+    if (node == ROOT and _take_mount(ledger, user, thread, is_syncfs=is_syncfs)) or is_lost or has_detour:
         raise OSError(errno.EIO, "changes were lost in a failure of the mount")
 
 
@@ -80,14 +98,36 @@ def _take_file(ledger: Ledger, node: int) -> bool:
     return lost is not None and (node == ROOT or known is None or known[0] == lost[0])  # A new file can have its block.
 
 
-def _take_session(ledger: Ledger, thread: int) -> bool:
-    if not ledger.sessions.at:
+def _take_mount(ledger: Ledger, user: int, thread: int, *, is_syncfs: bool) -> bool:
+    """Returns whether the session or the user of a caller has yet to learn of a loss, and records that both have.
+
+    ssh and sudo begin a session for each command, so the user counts too. A program may sync the root directory only
+    for a name in it, and may ignore the error. So the command `sync` has a report of its own."""
+    if not ledger.words[LOST_AT]:
         return False
-    caller = process_of(thread)
+    caller, is_command = process_of(thread), _is_command(thread)
     session = 0 if caller is None else caller.session
+    informed = _key_of_user(ledger, user, COMMAND_INFORMED if is_command else PROGRAM_INFORMED)
+    is_due = informed not in ledger.sessions.at or _is_uninformed(ledger, session)
+    if not (is_command and is_syncfs):  # A plain `sync` discards the error, and its request is that of `sync -f`.
+        ledger.sessions.remove(session + 1)
+        ledger.sessions.put(informed, 0, 0)
+    return is_due
+
+
+def _is_command(thread: int) -> bool:
+    return name_of(thread) == b"sync"
+
+
+def _key_of_user(ledger: Ledger, user: int, kind: int) -> int:
+    """One user can have many subordinate ids, and must not fill the ledger with them."""
+    has_row = not user or kind | user in ledger.sessions.at or len(ledger.sessions.at) < ROWS_MAX
+    return kind | (user if has_row else OTHER_USERS)
+
+
+def _is_uninformed(ledger: Ledger, session: int) -> bool:
     row = ledger.sessions.get(session + 1)
     if row is None:
         return False
-    ledger.sessions.remove(session + 1)
     leader = read_process(session)
     return leader is None or leader.start <= row[0]  # A later session can have the number of one that has ended.

@@ -387,6 +387,14 @@ groups:
           summary: A mount of cluster {{ $labels.cluster }} cannot wait for the kernel's lock of a file
           description: "`corral health` on any member has the cause and the next step."
 
+      - alert: CorralChangesLost
+        expr: cluster:corral_health_check:max{code="CHANGES_LOST"} > 0
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: A mount of cluster {{ $labels.cluster }} has lost changes in a failure
+          description: "`corral health` on any member has the cause and the next step."
+
       - alert: CorralMappedWritesLost
         expr: cluster:corral_health_check:max{code="MAPPED_WRITES_LOST"} > 0
         for: 10m
