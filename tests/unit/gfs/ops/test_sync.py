@@ -212,6 +212,21 @@ def test_finished_changes_share_their_commits_and_a_guest_causes_none():
     assert commits_in_half_a_second(close_without_a_change) <= 1, "GFS-92"
 
 
+def test_a_slow_disk_has_a_rest_between_two_commits_of_finished_changes():
+    m, times = Mounted(), []
+
+    async def slow_flush():
+        times.append(m.world.now())
+        await m.world.sleep_until(m.world.now() + 40 * MILLISECOND)
+
+    m.disk.flush = slow_flush
+    for index in range(60):
+        m.write(str(index), bytes(BLOCK))
+        wait(m, 5 * MILLISECOND)
+    for first in (2, 4):  # Each commit has two flushes.
+        assert 25 <= (times[first] - times[first - 1]) // MILLISECOND - 40 <= 50, "GFS-157"
+
+
 def punch(m, handle):
     m.run(m.fs.fallocate(0, handle, 0, BLOCK, FALLOC_PUNCH_HOLE | FALLOC_KEEP_SIZE))
 
