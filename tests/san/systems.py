@@ -159,7 +159,8 @@ class Corral:
         wait_for(f"{pattern!r} on node {node}", lambda: re.search(pattern, self.rig.journal(node)[known:]), pause=0.1)
 
     def wait_healthy(self) -> None:
-        self.wait_for_words(1, "health", "^HEALTH_OK")
+        """A mount that has failed may have lost a record that was not synced yet, and warns of that for a day."""
+        self.wait_for_words(1, "health", r"^HEALTH_(OK|WARNING: CHANGES_LOST \([^)]*\)$)")
         if self.setup.agent == "reservations":
             for lun in self.setup.luns:
                 wait_for(f"a key of each node on each path of LUN {lun}", lambda lun=lun: self.is_guarded(lun))
