@@ -69,6 +69,7 @@ def pytest_collection_finish() -> None:
     second for them, and simulations and planted bugs cause many."""
     gc.collect()
     gc.freeze()
+    gc.set_threshold(10_000)
     gc.enable()
 
 

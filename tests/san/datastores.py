@@ -83,16 +83,17 @@ def host_catches_up(stage: Stage) -> None:
 
 
 def health_names_the_san(stage: Stage) -> None:
-    rig = stage.rig
+    rig, lun = stage.rig, stage.setup.luns[-1]
+    assert storages(stage) == [f"corral: lun{each}" for each in stage.setup.luns]
     rig.cut_paths(2, PATH_A)
     stage.expect_words(1, "health", r"PATH_LOST: node 2 .* only 1 of 2 paths")
     rig.heal(PATH_A)
-    stage.array.slow_down(2, 150)
-    stage.expect_words(1, "health", "LUN_SLOW: the LUN of filesystem lun2")
-    stage.array.mend(2)
-    rig.run(3, "ip link set vec0 mtu 1400")
-    stage.expect_words(1, "health", r"MTU_DIFFERS: node 3 .* 1400 on link 0")
-    rig.run(3, "ip link set vec0 mtu 1500")
+    stage.array.slow_down(lun, 150)
+    stage.expect_words(1, "health", f"LUN_SLOW: the LUN of filesystem lun{lun}")
+    stage.array.mend(lun)
+    rig.run(2, "ip link set vec0 mtu 1400")
+    stage.expect_words(1, "health", r"MTU_DIFFERS: node 2 .* 1400 on link 0")
+    rig.run(2, "ip link set vec0 mtu 1500")
 
 
 def majority_lost(stage: Stage) -> None:

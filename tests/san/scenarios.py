@@ -33,7 +33,7 @@ CHANGING: Final = Setup("changing", Shape(3, "queue", ("plain",)))
 PROXMOX: Final = Setup("proxmox", Shape(3, "queue", ("plain", "plain")), proxmox=True)
 GUESTS: Final = Setup("guests", Shape(3, "queue", ("plain",), memory_mib=1024), libvirt=True)
 # Continuous integration plays one story of each of these two on a single small rig.
-PLATFORMS: Final = Setup("platforms", Shape(2, "queue", ("plain",) * 2, memory_mib=1024), proxmox=True, libvirt=True)
+PLATFORMS: Final = Setup("platforms", Shape(2, "queue", ("plain",), memory_mib=1024), proxmox=True, libvirt=True)
 BY_PIP: Final = Setup("by-pip", Shape(2, "single", ("plain",)), installed=False)
 DEAD_LUN: Final = Setup(
     "dead-lun",
@@ -127,7 +127,7 @@ PLAN: Final = {
     CHANGING: ("node-added", "", ""),
     PROXMOX: ("weekly-jobs health catch-up majority-lost", "", ""),
     GUESTS: ("host-isolated restarts keeper-hangs outages host-without-paths host-lost host-reboots", "", ""),
-    PLATFORMS: ("weekly-jobs host-lost", "", ""),
+    PLATFORMS: ("health host-lost", "", ""),
     BY_PIP: ("power-lost", "", ""),
     DEAD_LUN: ("comes-late replaced", "", ""),
 }
