@@ -2,7 +2,7 @@
 
 import asyncio
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Final
 
 from corral.asking import answer_to
@@ -10,14 +10,31 @@ from corral.base.causes import unpacked
 from corral.base.errors import ClusterError
 from corral.base.ids import NodeId
 from corral.ipc.answers import MEMBERSHIP, MembershipState
-from corral.monitor.snapshot import snapshot_at
-from corral.monitor.status import remedy_for
+from corral.ipc.condition import MountCondition, MountState
+from corral.monitor.snapshot import Snapshot, snapshot_at
+from corral.monitor.status import mounts_in, remedy_for
 
 WAIT_SECONDS: Final = 90.0  # This is the default limit of each wait for the cluster.
 LOOK_SECONDS: Final = 0.1
+LATE_SECONDS: Final = 20.0
 QUIET_SECONDS: Final = 3.0  # A cause that passes sooner is not reported.
 Tell = Callable[[str], None]  # shows a line of progress to the operator
 Wait = tuple[object, str]  # a value that is equal while the cause is the same, and the words after "waiting for"
+
+
+def is_late(mounts: Iterable[MountCondition]) -> bool:
+    """Returns whether a mount has missed the half second for its report, as one on a busy host does."""
+    return any(each.state is MountState.NOT_ANSWERING for each in mounts)
+
+
+def steady_snapshot(socket: str) -> Snapshot:
+    """Returns the state of all members for a decision. It asks again for LATE_SECONDS while a mount is late."""
+    deadline = time.monotonic() + LATE_SECONDS
+    while True:
+        snapshot = asyncio.run(snapshot_at(socket))
+        if time.monotonic() > deadline or not any(is_late(mounts_in(each) or ()) for each in snapshot.known.values()):
+            return snapshot
+        time.sleep(LOOK_SECONDS)
 
 
 def wait_joined(socket: str, node: NodeId, tell: Tell, seconds: float = WAIT_SECONDS) -> None:

@@ -12,6 +12,7 @@ from corral.base.errors import ClusterError
 from corral.config.datastores import DatastoreConfig
 from corral.config.fence import manual_fencing
 from corral.config.schema import ClusterConfig, NodeConfig
+from corral.deploy import waiting
 from corral.deploy.adapters.shell import Here
 from corral.deploy.commands import cluster, luns
 from corral.deploy.commands.cluster import seize
@@ -131,7 +132,7 @@ def mount_of(name, state=MountState.MOUNTED):
 def report(monkeypatch, *mounts):
     """Lets all three nodes report these mounts."""
     states = dict.fromkeys((1, 2, 3), SimpleNamespace(condition=SimpleNamespace(mounts=mounts)))
-    monkeypatch.setattr(luns, "snapshot_at", AsyncMock(return_value=SimpleNamespace(known=states, nodes=states)))
+    monkeypatch.setattr(luns, "steady_snapshot", Mock(return_value=SimpleNamespace(known=states, nodes=states)))
     monkeypatch.setattr(luns, "REPORT_SECONDS", 0)
     monkeypatch.setattr(member, "mounts_of", lambda _: mounts)
 
@@ -146,7 +147,7 @@ def test_a_mount_that_may_still_write_does_not_count_as_unmounted(monkeypatch, s
 
 def test_a_host_that_does_not_answer_counts_neither_as_unmounted_nor_as_mounted(monkeypatch):
     report(monkeypatch)
-    del luns.snapshot_at.return_value.known[2]
+    del luns.steady_snapshot.return_value.known[2]
     with pytest.raises(ClusterError, match="n2 to unmount"):
         luns.wait_unmounted(hosts_that(None), "", "vms")
     with pytest.raises(ClusterError, match="the filesystems on n2"):
@@ -154,10 +155,17 @@ def test_a_host_that_does_not_answer_counts_neither_as_unmounted_nor_as_mounted(
 
 
 def test_a_busy_host_is_asked_again_for_its_mounts(monkeypatch):
-    busy, answered = (Mock(condition=Mock(mounts_error=error)) for error in ("it takes too long", ""))
-    monkeypatch.setattr(member, "answer_to", Mock(side_effect=[busy, answered, busy]))
+    busy, late, answered = (
+        Mock(condition=Mock(mounts_error=error, mounts=[mount_of("vms", MountState[state])]))
+        for error, state in (("it takes too long", "MOUNTED"), ("", "NOT_ANSWERING"), ("", "MOUNTED"))
+    )
+    monkeypatch.setattr(
+        waiting, "snapshot_at", AsyncMock(side_effect=[Mock(known={1: each}) for each in (late, answered)])
+    )
+    assert waiting.steady_snapshot("").known == {1: answered}
+    monkeypatch.setattr(member, "answer_to", Mock(side_effect=[busy, late, answered, busy]))
     assert member.mounts_of("") is answered.condition.mounts
-    monkeypatch.setattr(member, "ANSWER_SECONDS", 0)
+    monkeypatch.setattr(member, "LATE_SECONDS", 0)
     with pytest.raises(ClusterError, match="not known: it takes too long"):
         member.mounts_of("")
 

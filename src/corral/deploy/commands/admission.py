@@ -8,7 +8,6 @@ A token changes nothing in the cluster before it is used. It is used up by the f
 holder of that key can repeat the join (WORLD-15).
 """
 
-import asyncio
 import hmac
 import ipaddress
 import os
@@ -43,10 +42,10 @@ from corral.deploy.nodelist import NewNode
 from corral.deploy.shares import shares_in
 from corral.deploy.steps import member
 from corral.deploy.tokens import Greeting, Hello, Offer, Ready, Refusal, Token, Welcome
+from corral.deploy.waiting import steady_snapshot
 from corral.ipc import joining
 from corral.ipc.answers import SETTINGS, plain
 from corral.ipc.joining import Invitation, StoredInvitation
-from corral.monitor.snapshot import snapshot_at
 from corral.mount import processes
 from corral.node.answers.report import without_secrets
 from corral.real.atomic import write_file
@@ -136,7 +135,7 @@ class Admission:
 
     def offer(self) -> Offer:
         config, node, _ = self._plan(self.usable())
-        snapshot = asyncio.run(snapshot_at(self._corrald))
+        snapshot = steady_snapshot(self._corrald)
         shares = [] if config.node(node).witness else shares_in(snapshot)
         return Offer(dumps(without_secrets(config)), node, shares, list(snapshot.membership.members))
 

@@ -5,7 +5,6 @@ change, and does what is missing. A datastore enters the configuration when its 
 mounts it from then on.
 """
 
-import asyncio
 from collections.abc import Callable
 from typing import Final, final
 
@@ -36,10 +35,9 @@ from corral.deploy.steps.requests import (
     Rescan,
     Withdraw,
 )
-from corral.deploy.waiting import Tell, Wait, wait_configured, wait_until, why_inactive
+from corral.deploy.waiting import Tell, Wait, steady_snapshot, wait_configured, wait_until, why_inactive
 from corral.gfs.disk.superblock import lock_table
 from corral.ipc.condition import MountCondition
-from corral.monitor.snapshot import snapshot_at
 from corral.monitor.status import mounts_in
 
 IN_USE: Final = "End these programs and guests first"
@@ -69,7 +67,7 @@ class Datastores:
 
     def _look(self) -> Wait | None:
         """Asks all members for their state. A busy one may not answer the first time."""
-        self._snapshot = asyncio.run(snapshot_at(self._site.socket()))
+        self._snapshot = steady_snapshot(self._site.socket())
         status = self._snapshot.membership
         silent = next((node for node in status.members if node not in self._snapshot.known), None)
         return why_inactive(status) or (

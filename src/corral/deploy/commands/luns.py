@@ -4,7 +4,6 @@ HOST-8  A command reports a datastore as mounted on a host only after it has rea
         datastore that fails keeps no command from finishing the others.
 """
 
-import asyncio
 import os
 import re
 from collections.abc import Mapping, Sequence
@@ -39,9 +38,8 @@ from corral.deploy.steps.requests import (
     Read,
     TryReservations,
 )
-from corral.deploy.waiting import Wait, wait_until
+from corral.deploy.waiting import Wait, steady_snapshot, wait_until
 from corral.ipc.condition import MountCondition, MountState
-from corral.monitor.snapshot import snapshot_at
 from corral.monitor.status import mounts_in
 
 MOUNT: Final = "mount it, now and at each boot"
@@ -183,7 +181,7 @@ def mount(hosts: Hosts[Host], socket: str, config: ClusterConfig, datastore: Dat
 
 
 def mounted_on(socket: str, name: str) -> list[NodeId]:
-    snapshot = asyncio.run(snapshot_at(socket))
+    snapshot = steady_snapshot(socket)
     return [node for node in snapshot.known if any(each.filesystem == name for each in usable_on(snapshot, node))]
 
 
@@ -226,6 +224,6 @@ def wait_lines_mounted(hosts: Hosts[Host], socket: str, seconds: float) -> None:
 
 def _reported(hosts: Hosts[Host], socket: str) -> tuple[list[tuple[NodeId, MountCondition]], list[NodeId]]:
     """Returns the mounts of these hosts, and the hosts that have not answered."""
-    states = asyncio.run(snapshot_at(socket)).known
+    states = steady_snapshot(socket).known
     mounts = [(node, each) for node in hosts.nodes if node in states for each in mounts_in(states[node]) or ()]
     return mounts, [node for node in hosts.nodes if node not in states]

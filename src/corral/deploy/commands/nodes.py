@@ -5,7 +5,6 @@ records how far a command has come. Each step looks at the cluster and at the ma
 same command continues after an interruption. Everything that can refuse a change is checked before the first step.
 """
 
-import asyncio
 import time
 from collections.abc import Callable, Iterator, Sequence
 from functools import wraps
@@ -35,10 +34,19 @@ from corral.deploy.steps.requests import (
     Unmount,
     Work,
 )
-from corral.deploy.waiting import WAIT_SECONDS, Tell, Wait, wait_configured, wait_joined, wait_until, why_inactive
+from corral.deploy.waiting import (
+    WAIT_SECONDS,
+    Tell,
+    Wait,
+    steady_snapshot,
+    wait_configured,
+    wait_joined,
+    wait_until,
+    why_inactive,
+)
 from corral.ipc.answers import MEMBERSHIP, MembershipState
 from corral.monitor.guests import guests_in
-from corral.monitor.snapshot import Snapshot, snapshot_at
+from corral.monitor.snapshot import Snapshot
 
 MEMBERS_LOST_MAX: Final = 3
 
@@ -426,7 +434,7 @@ class Nodes:
         return answer_to(MEMBERSHIP, self._socket)
 
     def _snapshot(self) -> Snapshot:
-        return asyncio.run(snapshot_at(self._socket))
+        return steady_snapshot(self._socket)
 
     def _current(self) -> ClusterConfig:
         found = changing.configuration(self._socket)

@@ -4,7 +4,6 @@ All machines are checked before the first one changes. On each one, adapters/swi
 command. The same command may be repeated, and leaves out the machines that it has finished.
 """
 
-import asyncio
 import json
 import re
 import shlex
@@ -27,9 +26,9 @@ from corral.deploy.reach import checks
 from corral.deploy.reach.installation import INSTALL_SECONDS
 from corral.deploy.reach.login import LoggedIn
 from corral.deploy.steps import restarting
-from corral.deploy.waiting import Tell
+from corral.deploy.waiting import Tell, steady_snapshot
 from corral.monitor.health import verdict_of
-from corral.monitor.snapshot import Snapshot, snapshot_at
+from corral.monitor.snapshot import Snapshot
 from corral.monitor.status import mounts_in
 from corral.monitor.verdict import CheckCode, Health
 from corral.real.installation import DEFAULT_SOCKET
@@ -428,7 +427,7 @@ def _is_healthy(shell: LoggedIn) -> bool:
 def _snapshot(shell: LoggedIn) -> Snapshot:
     socket = shell.socket()
     try:
-        return asyncio.run(snapshot_at(socket))
+        return steady_snapshot(socket)
     except ClusterError:
         raise ClusterError(
             f"{shell.name}: its corrald does not answer; `systemctl status corrald` there shows why"

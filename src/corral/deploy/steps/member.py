@@ -27,12 +27,12 @@ from corral.deploy.disks import reservations
 from corral.deploy.disks.reservations import Action
 from corral.deploy.shares import Share, is_usable
 from corral.deploy.steps import restarting
+from corral.deploy.waiting import LATE_SECONDS, is_late, steady_snapshot
 from corral.fuse.ioctl import journals
 from corral.fuse.mounttable import mounted_at
 from corral.fuse.users import named, users_of
 from corral.ipc.answers import NODE_STATE, SERVICE_GROUPS, SETTINGS
 from corral.ipc.condition import MountCondition, MountState
-from corral.monitor.snapshot import snapshot_at
 from corral.monitor.status import mounts_in
 from corral.mount import servers
 from corral.mount.control import await_waiting, end_mounts, mount_in_background, record
@@ -43,19 +43,20 @@ from corral.real.atomic import write_file
 LEAVE_SECONDS: Final = 300.0
 SETTLE_SECONDS: Final = 60.0
 MOUNT_SECONDS: Final = 300.0
-ANSWER_SECONDS: Final = 30.0
 LOOK_SECONDS: Final = 0.2
 
 
 def mounts_of(socket: str) -> tuple[MountCondition, ...]:
-    """corrald answers within a second, and on a busy host it may not have read the mounts by then. So this asks again
-    for up to ANSWER_SECONDS. Raises ClusterError."""
-    deadline = time.monotonic() + ANSWER_SECONDS
-    while (condition := answer_to(NODE_STATE, socket).condition) is None or condition.mounts_error:
-        if condition is None or time.monotonic() > deadline:
-            reason = "its corrald is too old; upgrade it" if condition is None else condition.mounts_error
-            raise ClusterError(f"the mounts of the node are not known: {reason}")
+    """On a busy host, corrald or a mount may miss the time for its answer. So this asks again for LATE_SECONDS. Raises
+    ClusterError."""
+    deadline = time.monotonic() + LATE_SECONDS
+    while (condition := answer_to(NODE_STATE, socket).condition) is not None and time.monotonic() < deadline:
+        if not condition.mounts_error and not is_late(condition.mounts):
+            break
         time.sleep(LOOK_SECONDS)
+    if condition is None or condition.mounts_error:
+        reason = "its corrald is too old; upgrade it" if condition is None else condition.mounts_error
+        raise ClusterError(f"the mounts of the node are not known: {reason}")
     return condition.mounts
 
 
@@ -174,7 +175,7 @@ def mount_all(mount: Callable[[Share], None], shares: Collection[Share]) -> list
 
 def restart(socket: str, mount: Callable[[Share], None], *, force: bool, seconds: float) -> list[str]:
     """Restarts corrald, and mounts again what the option `force` has stopped."""
-    before = asyncio.run(snapshot_at(socket))
+    before = steady_snapshot(socket)
     done = restarting.restart(socket, before, force=force, seconds=seconds)
     mounts = [each for each in mounts_in(before.here) or () if is_usable(each)]
     again = [Share.of(each) for each in mounts if each.mountpoint in done.begun.stopped]
