@@ -42,7 +42,7 @@ layers: $(STAMP)  ## import-linter: imports go down only
 # user mode, tests/installed has new environments, tests/san has guests, and ENGINES is all the rest. So each test, also
 # one in a new file or directory, belongs to one target.
 PROCESSES := tests/integration tests/released tests/linear tests/conformance tests/year
-KERNELS := tests/oracle tests/tipc
+KERNELS := tests/oracle tests/tipc tests/clones
 ENGINES := tests $(patsubst %,--ignore %,$(PROCESSES) $(KERNELS) tests/installed tests/san)
 PYTEST := $(BIN)/pytest --durations 10
 # Continuous integration runs the quick tests of these folders with the wheel, the lowest and the newest libraries. That
@@ -75,8 +75,12 @@ test-nodes: $(STAMP)
 test-slow: $(STAMP)  ## the slow tests of the engines: long simulations, planted bugs, fuzzing
 	$(PYTEST) -n 2 --dist worksteal --timeout 3600 -m slow $(ENGINES)
 
-test-kernels: $(STAMP)  ## the slow tests with Linux's DLM and TIPC, in user-mode kernels
+test-kernels: $(STAMP)  ## the slow tests with Linux's DLM, TIPC and FUSE, in user-mode kernels
 	$(PYTEST) -n 2 --dist worksteal -m slow $(KERNELS)
+
+.PHONY: test-clones
+test-clones: $(STAMP)  ## two hosts clone the growing image of a guest, on this kernel and on Linux in user mode (root): CLONES=100 for each host
+	CLONES=$(or $(CLONES),100) $(PYTEST) -s tests/clones
 
 test-clusters: $(STAMP)  ## the slow tests with real processes: rolling upgrades, partitions, the demo, other clusters, ssh, Chromium, Prometheus, fsspec, tooz
 	$(PYTEST) -n 3 --dist loadfile --no-loadscope-reorder -m slow $(PROCESSES)

@@ -5,6 +5,8 @@ Only 0.2.0 shows a ledger with fewer tables, and clones and quotas beside a moun
 """
 
 import fcntl
+import json
+import mmap
 import os
 import signal
 import subprocess
@@ -17,11 +19,14 @@ import pytest
 
 import corral
 from corral.asking import answer_to
+from corral.base.errors import ClusterError
 from corral.base.version import VERSION
+from corral.fuse.ioctl import cloning
 from corral.ipc.answers import NODE_STATE
 from tests.released import stored
 from tests.released.mixed import DETECT, NODES, Cluster
 from tests.released.version import NEWEST, PRESENT, V0_2, Version
+from tests.support import proxmox
 from tests.support.real.stories import give_up, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.fuse]
@@ -123,6 +128,42 @@ def test_both_versions_share_images_quotas_a_grow_and_a_freeze(cluster: Cluster)
     for node in (RESTARTED, OLD):
         cluster.corral("config", "set", f"fence.retry_delay={node}")
         PRESENT.corral("gfs", "freeze", cluster.mount(node), "--", "true")
+
+
+@pytest.mark.parametrize("writer", [OLD, RESTARTED])
+def test_an_old_mount_clones_only_a_file_that_stays_as_it_is(
+    cluster: Cluster, writer: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def copy_after_a_write(*arguments: int) -> int:
+        os.pwrite(guest.fileno(), page, 0)
+        return copy(*arguments)
+
+    name, copy = f"image-of-{writer}", os.copy_file_range
+    source, target = cluster.mount(OLD) / name, cluster.mount(OLD) / f"{name}.clone"
+    source.write_bytes(bytes(1 << 20))
+    with (
+        open(os.open(cluster.mount(writer) / name, os.O_RDWR | os.O_DIRECT), "wb") as guest,
+        mmap.mmap(-1, 4096) as page,
+    ):
+        os.pwrite(guest.fileno(), page, 0)
+        assert cloning.clone(source, target) == 1 << 20
+        target.unlink()
+        os.pwrite(guest.fileno(), page, 0)
+        monkeypatch.setattr(os, "copy_file_range", copy_after_a_write)
+        with pytest.raises(ClusterError, match="a program has changed it meanwhile"):
+            cloning.clone(source, target)
+    assert not target.exists()
+    source.unlink()
+
+
+def test_the_plugin_of_proxmox_takes_a_snapshot_on_an_old_mount(cluster: Cluster) -> None:
+    storage, disk = cluster.mount(OLD) / "proxmox", "100/vm-100-disk-0.raw"
+    (storage / "images/100").mkdir(parents=True)
+    (storage / "images" / disk).write_bytes(content := os.urandom(1 << 20))
+    plugin = Path(corral.__file__).parent / "deploy/CorralPlugin.pm"
+    call = ["{}", "15", "volume_snapshot", json.dumps([{"path": str(storage)}, "data", disk, "old"])]
+    subprocess.run(["perl", f"-I{proxmox.PERL}", proxmox.PERL / "call.pl", plugin, *call], check=True, timeout=120)
+    assert (storage / f"images/{disk}.snapshots/old.raw").read_bytes() == content
 
 
 def test_the_old_node_follows_beside_a_new_one(cluster: Cluster) -> None:

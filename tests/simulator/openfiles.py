@@ -6,7 +6,8 @@ import os
 import stat
 from typing import Any, Final
 
-from corral.api.gfs import FALLOC_KEEP_SIZE, Attributes, Caller, Changes, Cloning, Filesystem
+from corral.api.gfs import FALLOC_KEEP_SIZE, Attributes, Caller, Changes, Cloning, Filesystem, WholeCloning
+from corral.fuse.ioctl.cloning import serve_copy
 from tests.simulator.kernel import PAGE, REQUEST_MAX, CachedPage, KernelInode, SimKernel, fail
 
 CREATING: Final = os.O_CREAT | os.O_EXCL | os.O_TRUNC  # other requests than OPEN do this
@@ -232,12 +233,16 @@ class OpenFiles:
             finally:
                 inode.resizing -= grows
 
-    async def clone(self, source: OpenFile, target: OpenFile, length: int) -> int:
+    async def clone(self, source: OpenFile, target: OpenFile, length: int | None) -> int:
         kernel, inode = self._kernel, target.inode
 
         async def change(filesystem: Filesystem) -> int:
-            assert isinstance(filesystem, Cloning)
-            shared = await filesystem.clone(source.handle, 0, target.handle, 0, length, kill_suidgid=False)
+            if length is None:
+                assert isinstance(filesystem, WholeCloning)
+                shared = await serve_copy(filesystem, source.handle, target.handle, kill_suidgid=False)
+            else:
+                assert isinstance(filesystem, Cloning)
+                shared = await filesystem.clone(source.handle, 0, target.handle, 0, length, kill_suidgid=False)
             inode.resized = True
             return shared
 

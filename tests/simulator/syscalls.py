@@ -146,9 +146,9 @@ class Syscalls:
     async def fallocate(self, file: OpenFile, offset: int, length: int, mode: int = 0) -> None:
         await self._call(self._files.fallocate(file, offset, offset + length, mode))
 
-    async def clone(self, source: OpenFile, target: OpenFile, length: int) -> int:
+    async def clone(self, source: OpenFile, target: OpenFile, length: int | None) -> int:
         """copy_file_range from the start of one file to that of the other. It raises EOPNOTSUPP where a kernel would
-        go on to read and write."""
+        go on to read and write. Without a length, the target is marked for the clone of a whole file."""
         return await self._call(self._files.clone(source, target, length))
 
     async def chmod(self, path: bytes | str, mode: int) -> None:

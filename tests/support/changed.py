@@ -25,7 +25,7 @@ PACKAGES = {"corral": "src/", "tests": "", "bench": ""}
 TOP, CLI, CONFTEST = "src/corral/__init__.py", "src/corral/cli/main.py", "tests/conftest.py"
 EVERY_TEST_READS = ("pyproject.toml", TOP, CONFTEST, "tests/support/real/mountns.py", "tests/support/real/netns.py")
 PROCESSES = ("tests/integration/", "tests/released/", "tests/linear/", "tests/conformance/", "tests/year/")
-KERNELS = ("tests/oracle/", "tests/tipc/")
+KERNELS = ("tests/oracle/", "tests/tipc/", "tests/clones/")
 # These tests run programs whose names they do not contain: as installed commands, or from a page or a list.
 EXERCISED = {
     (*PROCESSES, *KERNELS): (CLI, "src/corral/corrald/main.py"),

@@ -239,6 +239,16 @@ class Cloning(Protocol):
         fewer than CLONE_MIN always must."""
 
 
+@runtime_checkable
+class WholeCloning(Protocol):
+    """A filesystem that clones a whole file at one moment."""
+
+    async def clone_whole(self, source: int, target: int, *, kill_suidgid: bool) -> int:
+        """Gives the empty open file `target` the size and the content that the open file `source` has at one moment,
+        and returns that size. It copies a file below CLONE_MIN. An error or a crash leaves no part of the clone.
+        Raises EINVAL if the target is not empty, and EOPNOTSUPP as `Cloning.enable_clones` does."""
+
+
 class LockRange(msgspec.Struct, gc=False):
     """A POSIX record lock: inclusive byte range, type F_RDLCK, F_WRLCK or F_UNLCK, pid of the owner."""
 

@@ -50,6 +50,7 @@ class Capability(Enum):
     DATED_STATES = "0.4.0", "the newest state of a group outlasts a partition", "`Report.dates_rows`"
     BOUNDED_BOOT = "0.4.0", "a dead datastore keeps no other guest off at boot", "an option in /etc/fstab"
     LOSS_ACK = "0.4.0", "`corral gfs ack`", "its ioctl"
+    WHOLE_CLONES = "0.4.0", "the clone of a file that is being written", "its ioctl"
 
     def __init__(self, since: str, brings: str, sign: str) -> None:
         self.since = since

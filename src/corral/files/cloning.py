@@ -5,7 +5,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from errno import EOPNOTSUPP
 
-from corral.api.gfs import CLONE_MIN, Cloning, Filesystem
+from corral.api.gfs import WholeCloning
 from corral.base.errors import ClusterError
 from corral.files.handle import OpenInode
 from corral.files.tree import Path, Tree, naming
@@ -18,7 +18,9 @@ async def clone(tree: Tree, source: Path, target: Path) -> None:
         async with _opened(tree, target, os.O_WRONLY | os.O_CREAT | os.O_EXCL, found.mode & 0o777) as writer:
             try:
                 with naming(source, target):
-                    await _fill(filesystem, reader, writer, found.size)
+                    if not isinstance(filesystem, WholeCloning):
+                        raise OSError(EOPNOTSUPP, "this filesystem cannot share blocks")
+                    await filesystem.clone_whole(reader.handle, writer.handle, kill_suidgid=True)
             except BaseException:
                 with suppress(OSError, ClusterError):
                     await tree.unlink(target)
@@ -35,15 +37,3 @@ async def _opened(tree: Tree, path: Path, flags: int, mode: int) -> AsyncIterato
         if not tree.access.detached:
             await filesystem.release(inode.ino, inode.handle, None)
             filesystem.forget(inode.ino, 1)
-
-
-async def _fill(filesystem: Filesystem, reader: OpenInode, writer: OpenInode, size: int) -> None:
-    if not isinstance(filesystem, Cloning):
-        raise OSError(EOPNOTSUPP, "this filesystem cannot share blocks")
-    done = 0
-    while size - done >= CLONE_MIN:
-        done += await filesystem.clone(reader.handle, done, writer.handle, done, size - done, kill_suidgid=True)
-    while done < size and (rest := b"".join(await filesystem.read(reader.ino, reader.handle, done, size - done))):
-        done += await filesystem.write(
-            writer.ino, writer.handle, done, rest, append=False, from_cache=False, kill_suidgid=True
-        )

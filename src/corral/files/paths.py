@@ -101,8 +101,9 @@ class Files:
             return await file.pread((await file.stat()).size, 0)
 
     async def clone(self, source: Path, target: Path) -> None:
-        """Makes the new file `target` with the content and the permissions of `source`, by sharing its blocks. A file
-        below 1 MiB is copied. Raises EOPNOTSUPP with the reason if blocks cannot be shared, and leaves no target."""
+        """Makes the new file `target` with the permissions of `source` and its content of one moment, by sharing its
+        blocks. A file below 1 MiB is copied. Raises EOPNOTSUPP with the reason if blocks cannot be shared. An error
+        leaves no target."""
         await self._changing(lambda tree: clone(tree, source, target))
 
     async def _open(self, path: Path, form: Form) -> File[Any]:

@@ -28,6 +28,7 @@ from corral.api.gfs import (
     Opened,
     Syncing,
     TemporaryFiles,
+    WholeCloning,
     is_direct,
 )
 from corral.base.world import Buffer
@@ -46,7 +47,7 @@ from corral.fuse.ioctl import (
     trimming,
 )
 from corral.fuse.restart.detours import Detours
-from corral.fuse.restart.ledger import DIRECTORY, FLAGS, Ledger
+from corral.fuse.restart.ledger import CLONED, CLONING, DIRECTORY, FLAGS, Ledger
 from corral.fuse.restart.losses import report_loss
 from corral.fuse.restart.stakes import HARMLESS, Durability, Stakes
 from corral.fuse.xattrs import XattrOperations
@@ -86,6 +87,7 @@ class FuseOperations:
         self._direct: dict[int, int] = {}  # handle whose writes bypass the page cache -> its O_SYNC and O_DSYNC
         self.forgets_excessive = 0
         self._cloning: Final = filesystem if isinstance(filesystem, Cloning) else None
+        self._whole: Final = filesystem if isinstance(filesystem, WholeCloning) else None
         self._asked_to_copy = False
         table: list[Handler | None] = [None] * p.OPCODES
         for opcode, name in p.OPCODE_NAMES.items():
@@ -377,13 +379,20 @@ class FuseOperations:
         return replies.copy_out(await self._clone(head, body, body[5]))
 
     async def _clone(self, head: p.Head, body: Body, length: int) -> int:
-        """Shares blocks. After EOPNOTSUPP the kernel copies the bytes itself. The count is never 0, because some
-        kernels would then drop all pages of the target, also changed ones."""
+        """Shares blocks. After EOPNOTSUPP the kernel copies the bytes itself. The count is 0 only for an empty
+        target, because some kernels then drop all its pages, also changed ones."""
         source, source_offset, node, target, offset, _, _ = body
         if self._cloning is None:
             raise OSError(errno.ENOSYS, "this filesystem cannot share blocks")
         self._asked_to_copy = True
-        shared = await self._cloning.clone(source, source_offset, target, offset, length, kill_suidgid=bool(head[4]))
+        is_user = bool(head[4])
+        if self._whole is None or not self._ledger.has_mark(target, CLONING):
+            shared = await self._cloning.clone(source, source_offset, target, offset, length, kill_suidgid=is_user)
+        elif source_offset or offset:
+            raise OSError(errno.EINVAL, "the clone of a whole file has no offsets")
+        else:
+            shared = await cloning.serve_copy(self._whole, source, target, kill_suidgid=is_user)
+            self._ledger.mark(target, CLONED)
         self._setattrs.made(node, head[6])
         return shared
 
@@ -401,6 +410,9 @@ class FuseOperations:
             return replies.ioctl_out(0) + alignment.serve(size)
         if command == cloning.COMMAND and self._cloning is not None:
             return replies.ioctl_out(0) + await cloning.serve(self._cloning, kernel_asks=self._asked_to_copy)
+        if command == cloning.MARK and self._whole is not None:
+            self._ledger.mark(handle, CLONING)
+            return replies.ioctl_out(int(self._ledger.has_mark(handle, CLONED)))
         if command == quotas.IOCTL.command:
             return replies.ioctl_out(0) + await quotas.serve(self.filesystem, node, _caller(head), request)
         if command == acknowledging.IOCTL.command:

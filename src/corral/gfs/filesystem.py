@@ -188,6 +188,7 @@ class GfsFilesystem:
         self.scrub = self.scrubs.scrub
         self.fallocate = self.files.fallocate
         self.clone = self.clones.clone
+        self.clone_whole = self.clones.clone_whole
         self.enable_clones = self.clones.enable
         self.seek = self.content.seek
         self.getlk = self.file_locks.getlk
@@ -198,6 +199,7 @@ class GfsFilesystem:
             self.write = synced(volume, self.direct.write)
             self.fallocate = synced(volume, self.files.fallocate)
             self.clone = synced(volume, self.clones.clone)
+            self.clone_whole = synced(volume, self.clones.clone_whole)
             self.set_flags = synced(volume, self.file_flags.put)
 
     @property

@@ -1,5 +1,6 @@
 """The commands of docs/storage/clones.md, on real mounts of a cluster."""
 
+import fcntl
 import json
 import mmap
 import os
@@ -11,6 +12,8 @@ from pathlib import Path
 import pytest
 
 from corral import sync
+from corral.base.errors import ClusterError
+from corral.fuse.ioctl import cloning
 from tests.integration.commands import command
 from tests.integration.fuse_support import needs_fuse
 from tests.integration.guests import MIB, PAGE, opened, write_direct
@@ -105,6 +108,23 @@ def test_the_command_names_the_reason_and_leaves_no_file(mounted: Mounted, tmp_p
         assert done.returncode == 1
         assert reason in done.stderr
         assert target.name == "pipe" or not target.exists()
+
+
+def test_a_mark_outlasts_a_restart_of_the_mount(mounted: Mounted) -> None:
+    one = mounted.mount(1)
+    with opened(one / "template") as source, opened(one / "restarted") as target:
+        assert fcntl.ioctl(target, cloning.MARK) == 0
+        command("node", "restart", "1", f"--dir={mounted.layout.root}")
+        assert os.copy_file_range(source, target, 1, 0, 0) == fcntl.ioctl(target, cloning.MARK) == 1
+    assert (mounted.mount(2) / "restarted").read_bytes() == CONTENT, "GFS-154"
+
+
+def test_a_byte_that_the_kernel_has_copied_is_no_clone(mounted: Mounted, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The kernel does that if a mount without the mark takes over before the copy."""
+    monkeypatch.setattr(os, "copy_file_range", lambda source, target, *_: os.sendfile(target, source, 0, 1))
+    with pytest.raises(ClusterError, match="another version has taken the mount over"):
+        cloning.clone(mounted.mount(1) / "template", mounted.mount(1) / "byte")
+    assert not (mounted.mount(1) / "byte").exists()
 
 
 def test_the_file_api_clones_a_large_file_and_copies_a_small_one(mounted: Mounted) -> None:

@@ -21,6 +21,17 @@ def clone(m: Mounted, source: str, target: str, start: int = 0, offset: int = 0,
         m.close(writer)
 
 
+def clone_whole(m: Mounted, source: str, target: str) -> int:
+    with suppress(FileExistsError):
+        m.touch(target)
+    reader, writer = m.open(source, O_RDONLY)[1], m.open(target, O_WRONLY)[1]
+    try:
+        return int(m.run(m.fs.clone_whole(reader, writer, kill_suidgid=True)))
+    finally:
+        m.close(reader)
+        m.close(writer)
+
+
 def inode_of(m: Mounted, path: str) -> Inode:
     m.stat(path)
     return m.volume.inodes.known(m.ino(path))

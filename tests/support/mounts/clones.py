@@ -45,6 +45,13 @@ class Cloner(Application):
                 raise
             return 0
 
+    async def clone_whole(self, source: OpenFile, target: OpenFile) -> None:
+        try:
+            await self.calls.clone(source, target, None)
+        except OSError as error:
+            if error.errno not in (errno.EINVAL, errno.EPROTO):  # Another node has filled the target, or is joining.
+                raise
+
     async def check(self, file: OpenFile, place: int) -> None:
         found = await self.calls.pread(file, PAGE, place)
         if found.strip(b"\0") and found != page_at(place):
@@ -62,7 +69,7 @@ class Cloner(Application):
         """Replaces a common file by a clone of another, while other nodes may do the reverse."""
         origin, name = self.world.rng.sample(COMMON, 2)
         source, target = await self.calls.open(origin, RDWR), await self.calls.open(name, RDWR | os.O_TRUNC)
-        await self.clone(source, target)
+        await self.world.rng.choice([self.clone, self.clone_whole])(source, target)
         await self.check(target, self.world.rng.choice(PLACES))
         await self.calls.close(source)
         await self.calls.close(target)
@@ -76,10 +83,13 @@ class Cloner(Application):
         if await self.clone(common, first) == SIZE:
             store = rng.choice([calls.pwrite, calls.map_write])
             await store(first, b"a" * PAGE, place)
-            await calls.ftruncate(second, SIZE)
-            await calls.pread(second, PAGE, place)
-            if await self.clone(first, second) != SIZE:
-                raise Violation(f"GFS-71 {self.name} cannot clone its own file into a hole")
+            if rng.random() < 0.5:
+                await calls.clone(first, second, None)
+            else:
+                await calls.ftruncate(second, SIZE)
+                await calls.pread(second, PAGE, place)
+                if await self.clone(first, second) != SIZE:
+                    raise Violation(f"GFS-71 {self.name} cannot clone its own file into a hole")
             await store(first, b"b" * PAGE, place)
             await calls.fsync(first)
             if (found := await calls.pread(second, PAGE, place)) != b"a" * PAGE:

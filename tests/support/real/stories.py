@@ -224,6 +224,22 @@ class Work:
         return sum(line.startswith(name) for line in content.split(b"\n"))
 
 
+@contextlib.contextmanager
+def pair_on(disk: Path, root: Path, *, detect: float) -> Iterator[LocalCluster]:
+    """Yields two nodes that have mounted the filesystem `local:home` of a disk. A failed mount stays dead."""
+    layout = Layout(root)
+    cluster = LocalCluster(layout, make(layout, 2, detect=detect), lambda _: None)
+    cluster.mounts.options = "noautoremount"
+    layout.disk.symlink_to(disk)
+    try:
+        cluster.up()
+        for node in (1, 2):
+            cluster.mounts.mount(node)
+        yield cluster
+    finally:
+        cluster.abandon()
+
+
 def can_mount() -> bool:
     return os.geteuid() == 0 and os.path.exists("/dev/fuse")
 

@@ -17,7 +17,6 @@ MEMORY_DIRECTORY = Path("/dev/shm")  # the guest's memory is a file here
 PATH = "/usr/sbin:/usr/bin:/sbin:/bin"
 SECONDS = 600
 TRIAL_SECONDS = 120
-TRIAL = f"#!/bin/sh\necho the guest runs\nPATH={PATH} poweroff -f\n"
 
 
 def kernel(guest: int) -> list[str]:
@@ -45,17 +44,22 @@ def _run(command: list[str], directory: Path, seconds: float, **variables: str) 
         return status, output.read()
 
 
-def require_guests(directory: Path) -> None:
-    """Linux in user mode needs ptrace, and older versions of it do not know the registers of every processor."""
-    init = directory / "trial.sh"
-    init.write_text(TRIAL)
+def boot(directory: Path, script: str, seconds: float, *options: str) -> str:
+    """Runs a shell script as the init of a guest, whose root is this machine's, read only. Returns what it printed."""
+    init = directory / "init.sh"
+    init.write_text(f"#!/bin/sh\nexport PATH={PATH}\n{script}\npoweroff -f\n")
     init.chmod(0o700)
     command = [
-        *(*kernel(1), f"mem={MEMORY}", "quiet", "noreboot", "con=null"),
+        *(*kernel(1), *options, "quiet", "noreboot", "con=null"),
         *("con0=null,fd:1", "root=/dev/root", "rootfstype=hostfs", "rootflags=/", "ro"),
         *(f"init={init}", f"uml_dir={directory}", "umid=trial"),
     ]
-    _, printed = _run(command, directory, TRIAL_SECONDS, TMPDIR=str(MEMORY_DIRECTORY))
+    return _run(command, directory, seconds, TMPDIR=str(MEMORY_DIRECTORY))[1]
+
+
+def require_guests(directory: Path) -> None:
+    """Linux in user mode needs ptrace, and older versions of it do not know the registers of every processor."""
+    printed = boot(directory, "echo the guest runs", TRIAL_SECONDS, f"mem={MEMORY}")
     if "the guest runs" not in printed:
         pytest.skip(f"Linux in user mode does not run on this machine: {printed[-300:]}")
 

@@ -30,6 +30,10 @@ class Sharing(MemoryFilesystem):
         await self.may_share.wait()
         return length
 
+    async def clone_whole(self, _source: int, _target: int, **_: bool) -> int:
+        await self.enable_clones()
+        return 200 << 30
+
 
 def test_the_count_fits_the_reply_of_each_opcode() -> None:
     async def story() -> None:
@@ -40,6 +44,27 @@ def test_the_count_fits_the_reply_of_each_opcode() -> None:
             assert await kernel.ask(p.COPY_FILE_RANGE, COPY) == (0, struct.pack("=II", 4095 << 20, 0))
         async with Kernel(MemoryFilesystem()) as kernel:
             assert await kernel.ask(p.COPY_FILE_RANGE, COPY) == (errno.ENOSYS, b"")
+
+    asyncio.run(story())
+
+
+def test_a_copy_into_a_marked_file_counts_one_byte_and_is_never_left_to_the_kernel() -> None:
+    async def story() -> None:
+        async def mark() -> int:
+            return (await kernel.ask(p.IOCTL, struct.pack("=QIIQII", 2, 0, cloning.MARK, 0, 0, 0)))[1][0]
+
+        filesystem = Sharing()
+        filesystem.refusal = "an earlier version"
+        async with Kernel(filesystem) as kernel:
+            kernel.session.ledger.handles.put(2, TARGET, 1)
+            assert await mark() == 0
+            assert await kernel.ask(p.COPY_FILE_RANGE, COPY) == (errno.EPROTO, b"")
+            filesystem.refusal = ""
+            shifted = struct.pack("=7Q", 1, 4096, TARGET, 2, 0, 1, 0)
+            assert await kernel.ask(p.COPY_FILE_RANGE, shifted) == (errno.EINVAL, b"")
+            assert await mark() == 0
+            assert await kernel.ask(p.COPY_FILE_RANGE, COPY) == (0, struct.pack("=II", 1, 0))
+            assert await mark() == 1
 
     asyncio.run(story())
 

@@ -19,7 +19,8 @@ from corral.fuse.mounttable import SUBTYPE, mounts
 def clone(source: Path, name: str, as_json: bool) -> None:
     """Copy the file SOURCE to the new file TARGET at once, by sharing its blocks.
 
-    A later change of either file leaves the other as it is. `cp` shares blocks too, but copies the bytes if it cannot.
+    TARGET has the content of one moment, also while a guest writes to SOURCE. A later change of either file leaves the
+    other as it is. `cp` shares blocks too, but can mix several moments, and copies the bytes if it cannot share.
     This command fails then, and names the reason."""
     if name.endswith("/"):
         raise ClusterError(f"{name} names a directory; add the name of the new file")

@@ -1,7 +1,8 @@
-"""Both ends of `corral gfs clone`, which copies with copy_file_range(2).
+"""Both ends of `corral gfs clone` (docs/internals/format/mounts.md). CorralPlugin.pm makes the same calls.
 
-The kernel copies the bytes itself whenever the mount does not share them, and reports no difference. So the command
-first asks the mount by an ioctl on the target. The answer is the reason why no block would be shared, or spaces.
+Only copy_file_range(2) brings two open files to a mount, and the kernel cuts its length. So the ioctl MARK first marks
+the target, and a copy of one byte then clones the whole source. The kernel copies that byte itself if the mount does
+not know the mark, and reports no difference. So the same ioctl afterwards returns whether the mount has made a clone.
 """
 
 import errno
@@ -12,20 +13,26 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from corral.api.gfs import CLONE_MIN, Cloning
+from corral.api.gfs import CLONE_MIN, Cloning, WholeCloning
 from corral.base.capabilities import Capability
 from corral.base.errors import ClusterError
 
 SIZE: Final = 512
 COMMAND: Final = 2 << 30 | SIZE << 16 | ord("j") << 8 | 5  # _IOR('j', 5, char[512])
+MARK: Final = ord("j") << 8 | 7  # _IO('j', 7)
+UNSHARED: Final = errno.EPROTO  # It stands for EOPNOTSUPP, after which the kernel would copy. COMMAND has the reason.
+CHANGED: Final = (
+    f"a program has changed it meanwhile, and {Capability.WHOLE_CLONES.lacking} serves this mount; pause the program "
+    "that `corral gfs openers` names, or finish the upgrade with `corral node restart`"
+)
 OLDER: Final = (
     f"{Capability.CLONES.lacking} has mounted the filesystem on this node; unmount it, mount it again, then repeat"
 )
 
 
 async def serve(filesystem: Cloning, *, kernel_asks: bool) -> bytes:
-    """Answers the ioctl. `kernel_asks`: a request to copy has reached this process. A kernel sends none any more after
-    the process before a restart has answered one with ENOSYS."""
+    """Answers COMMAND with the reason why no block would be shared, or with spaces. `kernel_asks`: a request to copy
+    has reached this process. A kernel sends none any more after an earlier process has answered one with ENOSYS."""
     reason = "" if kernel_asks else OLDER
     try:
         if kernel_asks:
@@ -37,9 +44,19 @@ async def serve(filesystem: Cloning, *, kernel_asks: bool) -> bytes:
     return reason.encode()[:SIZE].ljust(SIZE)
 
 
+async def serve_copy(filesystem: WholeCloning, source: int, target: int, *, kill_suidgid: bool) -> int:
+    """Serves a copy into a marked file, and returns its count. The kernel refuses more than it has asked for."""
+    try:
+        return min(1, await filesystem.clone_whole(source, target, kill_suidgid=kill_suidgid))
+    except OSError as error:
+        if error.errno != errno.EOPNOTSUPP:
+            raise
+        raise OSError(UNSHARED, error.strerror) from None
+
+
 def clone(source: Path, target: Path) -> int:
-    """Makes the new file `target` with the content and the permissions of `source`, durably, and returns its size.
-    Both lie on one mount of corral. Raises ClusterError, and then leaves no target."""
+    """Makes the new file `target` with the permissions of `source` and its content of one moment, durably, and returns
+    its size. Both lie on one mount of corral. Raises ClusterError, and then leaves no target."""
     try:
         reader = os.open(source, os.O_RDONLY | os.O_NONBLOCK)
         try:
@@ -58,24 +75,57 @@ def _clone_open(reader: int, target: Path) -> int:
         raise OSError(errno.EINVAL, "it is not a regular file; `cp -a` clones the files of a directory")
     writer = os.open(target, os.O_WRONLY | os.O_CREAT | os.O_EXCL, found.st_mode & 0o777)
     try:
-        if found.st_size >= CLONE_MIN:
-            _require_sharing(reader, writer)
-        done = 0
-        while done < found.st_size and (count := os.copy_file_range(reader, writer, found.st_size - done, done, done)):
-            done += count
+        if _mark(writer) is None:
+            _clone_in_ranges(reader, writer)
+        elif found.st_size:  # The kernel sends no request for an empty file.
+            _clone_whole(reader, writer)
         os.fsync(writer)
+        return os.fstat(writer).st_size
     except BaseException:
         with suppress(OSError):
             target.unlink()
         raise
     finally:
         os.close(writer)
-    return done
 
 
-def _require_sharing(reader: int, writer: int) -> None:
-    os.copy_file_range(reader, writer, 1, 0, 0)  # This shows the mount whether the kernel sends such requests.
-    os.ftruncate(writer, 0)
+def _mark(writer: int) -> bool | None:
+    """Marks the target, and returns whether it is a clone by now. None: the mount lacks Capability.WHOLE_CLONES."""
+    try:
+        return bool(fcntl.ioctl(writer, MARK))
+    except OSError as error:
+        if error.errno != errno.ENOTTY:
+            raise
+        return None
+
+
+def _clone_whole(reader: int, writer: int) -> None:
+    try:
+        os.copy_file_range(reader, writer, 1, 0, 0)
+    except OSError as error:
+        if error.errno == UNSHARED:
+            _require_sharing(writer)
+        raise
+    if not _mark(writer):
+        raise OSError(errno.EAGAIN, "it was emptied meanwhile, or another version has taken the mount over; repeat")
+
+
+def _clone_in_ranges(reader: int, writer: int) -> None:
+    """Clones on a mount without Capability.WHOLE_CLONES, where the result is right only if the source stays as it is.
+    Each write that follows a `stat` changes the times."""
+    before, done = os.fstat(reader), 0
+    if before.st_size >= CLONE_MIN:
+        os.copy_file_range(reader, writer, 1, 0, 0)  # This shows the mount whether the kernel sends such requests.
+        os.ftruncate(writer, 0)
+        _require_sharing(writer)
+    while done < before.st_size and (count := os.copy_file_range(reader, writer, before.st_size - done, done, done)):
+        done += count
+    after = os.fstat(reader)
+    if (done, after.st_size, after.st_ctime_ns) != (before.st_size, before.st_size, before.st_ctime_ns):
+        raise OSError(errno.EBUSY, CHANGED)
+
+
+def _require_sharing(writer: int) -> None:
     answer = bytearray(SIZE)
     try:
         fcntl.ioctl(writer, COMMAND, answer)

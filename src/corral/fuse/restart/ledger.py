@@ -45,6 +45,8 @@ DIRECTORY: Final = 1 << 32
 FLOCKED: Final = 1 << 33
 RECORD_LOCKED: Final = 1 << 34
 DEAD: Final = 1 << 35  # Its data or its locks may be lost, so all its requests fail.
+CLONING: Final = 1 << 36  # A copy into it clones the whole source.
+CLONED: Final = 1 << 37  # Such a copy has succeeded.
 FLAGS: Final = DIRECTORY - 1
 
 CLOSED: Final = 1 << 61  # This is added to the transaction of a changed file when a writer has closed it.
@@ -201,6 +203,10 @@ class Ledger:
             self.nodes.set_second(node, row[1] - lookups)
         else:
             self.nodes.remove(node)
+
+    def has_mark(self, handle: int, mark: int) -> bool:
+        row = self.handles.get(handle)
+        return row is not None and bool(row[1] & mark)
 
     def mark(self, handle: int, marks: int, is_set: bool = True) -> None:
         row = self.handles.get(handle)

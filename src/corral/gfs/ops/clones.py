@@ -1,14 +1,18 @@
 """Makes a file share the blocks of another one, for copy_file_range (docs/internals/design/clones.md).
 
-A clone only fills a hole of its target, or extends it. So it destroys nothing, and a crash leaves the start of it. Both
-files are held for the whole call, and the target gets the source's content of one moment.
+The clone of a range only fills a hole of its target, or extends it. So it destroys nothing, and a crash leaves the
+start of it. Both files are held for the whole call, and the target gets the source's content of one moment.
 
 Invariant GFS-71: a block becomes shared only when no write to it is waiting or under way, and its content is flushed
 before the commit that shares it.
+
+Invariant GFS-154: the clone of a whole file has the size and the content that its source had at one moment. Until it
+has all of that, it is empty, also after an error or a crash.
 """
 
+from contextlib import suppress
 from errno import EBADF, EFBIG, EINVAL, EOPNOTSUPP
-from typing import Final, final
+from typing import Any, Final, final
 
 from corral.api.gfs import CLONE_MIN, O_ACCMODE, O_DSYNC, O_RDONLY, O_RDWR, O_SYNC
 from corral.base.capabilities import Capability
@@ -20,7 +24,9 @@ from corral.gfs.disk.format import BLOCK, BlockDamaged
 from corral.gfs.locking.features import CLONES
 from corral.gfs.locking.glock import EX
 from corral.gfs.ops.content import SIZE_MAX, Content, clear_suidgid
+from corral.gfs.ops.handles import OpenHandle
 from corral.gfs.ops.protection import refuse_protected
+from corral.gfs.ops.reading import read_runs
 from corral.gfs.ops.sharing import STEPS, extents_of
 from corral.gfs.space.allocation import HeldGroups
 from corral.gfs.space.creation import Creation
@@ -30,7 +36,7 @@ from corral.gfs.space.superblocks import FeatureSwitch, Superblocks
 
 @final
 class Clones:
-    """Implements `corral.api.gfs.Cloning`. A range of less than `least` bytes is not shared."""
+    """Implements `Cloning` and `WholeCloning` of `corral.api.gfs`. A range of less than `least` bytes is not shared."""
 
     def __init__(self, content: Content, creation: Creation, superblocks: Superblocks) -> None:
         self.least = CLONE_MIN
@@ -52,13 +58,124 @@ class Clones:
                 "corral on that node and mount it again"
             )
 
+    def _open_files(self, source: int, target: int) -> tuple[OpenHandle, OpenHandle]:
+        reader, writer = self._content.handles.get(source), self._content.handles.get(target)
+        if reader.flags & O_ACCMODE not in (O_RDONLY, O_RDWR) or not writer.writable:
+            raise OSError(EBADF, "the source is not open for reading, or the target is not open for writing")
+        return reader, writer
+
+    async def _hold(self, source: Inode, target: Inode) -> None:
+        lower, higher = (source, target) if source.number < target.number else (target, source)
+        await self._volume.hold(lower, EX)
+        try:
+            await self._volume.hold(higher, EX)
+        except BaseException:
+            self._volume.drop(lower, EX)
+            raise
+
+    def _drop(self, source: Inode, target: Inode) -> None:
+        lower, higher = (source, target) if source.number < target.number else (target, source)
+        self._volume.drop(higher, EX)
+        self._volume.drop(lower, EX)
+
+    async def _sync_as_opened(self, writer: OpenHandle) -> None:
+        if writer.flags & O_DSYNC:
+            await self._volume.sync_inode(writer.inode, data_only=writer.flags & O_SYNC != O_SYNC)
+
+    # --- a whole file ------------------------------------------------------------------------------------------------
+
+    async def clone_whole(self, source: int, target: int, *, kill_suidgid: bool) -> int:
+        reader, writer = self._open_files(source, target)
+        volume, original, clone = self._volume, reader.inode, writer.inode
+        if original.number == clone.number:
+            raise OSError(EINVAL, "source and target are the same file")
+        with await volume.changes.enter():
+            await volume.throttle()
+            await self._hold(original, clone)
+            if self._has_enough(original) and not self._switch.is_on:
+                self._drop(original, clone)  # The switch allows no hold, and a small file must leave it off.
+                await self._enable()
+                await self._hold(original, clone)
+            try:
+                await self._fill(original, clone, kill_suidgid)
+                size, shown = clone.size, self._show(clone)
+            finally:
+                self._drop(original, clone)
+        if shown is not None:
+            await shown
+        await self._sync_as_opened(writer)
+        return size
+
+    def _has_enough(self, source: Inode) -> bool:
+        return source.extents is not None and source.size >= self.least
+
+    async def _fill(self, source: Inode, target: Inode, kill_suidgid: bool) -> None:
+        content = self._content
+        _refuse_unfit(source, target)
+        if target.size:
+            raise OSError(EINVAL, "the target is not empty")
+        await self._settle(source)
+        await content.before_change(target)
+        await content.free_behind(target, 0)  # An empty file can have reserved blocks.
+        try:
+            if self._has_enough(source):
+                await self._share_all(source, target)
+            elif source.size:
+                await self._copy_all(source, target)
+        except OSError:
+            with suppress(OSError):  # Otherwise the next change of the file frees them, or its removal.
+                await content.free_behind(target, 0)
+            raise
+        if kill_suidgid:
+            clear_suidgid(target)
+        target.mtime_ns = target.ctime_ns = self._volume.world.wall_ns()
+        self._volume.touch(target)
+
+    async def _share_all(self, source: Inode, target: Inode) -> None:
+        """Until the last step, each commit shows the target as a file that is being cut to size 0 (GFS-154)."""
+        await self._content.unstuff(target)
+        target.flags |= fmt.TRUNCATING
+        at = 0
+        while at < source.size:
+            at = await self._step(source, 0, target, at, source.size)
+        target.flags &= ~fmt.TRUNCATING
+        target.size = at
+
+    async def _copy_all(self, source: Inode, target: Inode) -> None:
+        volume, size, blocks = self._volume, source.size, (source.size + BLOCK - 1) // BLOCK
+        if source.extents is None:
+            data = bytes(source.payload).ljust(size, b"\0")
+        else:
+            await volume.load_extents(source.extents, 0, blocks)
+            data = b"".join(await read_runs(volume.device, source.extents.runs(0, blocks)))
+        try:
+            if await self._content.write_held(target, 0, data[:size]) < size:
+                raise self._content.shortage("for the copy")
+        except BaseException:
+            if target.extents is not None:  # The write has set the size in this step, so no commit has it (GFS-154).
+                volume.data_of(target).cut(0)
+                target.size = 0
+                target.flags |= fmt.TRUNCATING
+                volume.touch(target)
+            raise
+
+    def _show(self, target: Inode) -> Any:
+        """Drops the kernel's pages of the target and raises its size, because the reply counts only one byte. Returns
+        a future for the end of that, or None."""
+        kernel = self._volume.kernel
+        if kernel.notifier is None or not target.size:
+            return None
+        target.view.extension_sent(0, target.size, 1)
+        dropped = kernel.notify(target, kernel.notifier.invalidate_inode(kernel.ino_of(target.number)))
+        return kernel.raise_size(target, dropped)
+
+    # --- a range -----------------------------------------------------------------------------------------------------
+
     async def clone(
         self, source: int, source_offset: int, target: int, target_offset: int, length: int, *, kill_suidgid: bool
     ) -> int:
-        volume, handles = self._volume, self._content.handles
-        reader, writer = handles.get(source), handles.get(target)
-        if reader.flags & O_ACCMODE not in (O_RDONLY, O_RDWR) or not writer.writable:
-            raise OSError(EBADF, "the source is not open for reading, or the target is not open for writing")
+        volume = self._volume
+        reader, writer = self._open_files(source, target)
         if min(source_offset, target_offset, length) < 0:
             raise OSError(EINVAL, "impossible range")
         if target_offset >= SIZE_MAX:
@@ -68,26 +185,18 @@ class Clones:
             raise _unshared(f"an offset is not a multiple of {BLOCK}")
         if reader.inode.number == writer.inode.number:
             raise _unshared("source and target are the same file")
-        lower, higher = reader.inode, writer.inode
-        if lower.number > higher.number:
-            lower, higher = higher, lower
         with await volume.changes.enter():
             await self._enable()
-            await volume.hold(lower, EX)
+            await self._hold(reader.inode, writer.inode)
             try:
-                await volume.hold(higher, EX)
-                try:
-                    length = await self._shareable(reader.inode, source_offset, writer.inode, target_offset, length)
-                    if kill_suidgid:
-                        clear_suidgid(writer.inode)
-                        volume.touch(writer.inode)
-                    shared = await self._clone_held(reader.inode, source_offset, writer.inode, target_offset, length)
-                finally:
-                    volume.drop(higher, EX)
+                length = await self._shareable(reader.inode, source_offset, writer.inode, target_offset, length)
+                if kill_suidgid:
+                    clear_suidgid(writer.inode)
+                    volume.touch(writer.inode)
+                shared = await self._clone_held(reader.inode, source_offset, writer.inode, target_offset, length)
             finally:
-                volume.drop(lower, EX)
-        if writer.flags & O_DSYNC:
-            await volume.sync_inode(writer.inode, data_only=writer.flags & O_SYNC != O_SYNC)
+                self._drop(reader.inode, writer.inode)
+        await self._sync_as_opened(writer)
         return shared
 
     def _require_enough(self, length: int) -> None:
@@ -120,9 +229,7 @@ class Clones:
 
     async def _shareable(self, source: Inode, source_offset: int, target: Inode, offset: int, length: int) -> int:
         """Returns the number of bytes that can be shared, or raises EOPNOTSUPP."""
-        if not (source.is_regular and target.is_regular):
-            raise OSError(EINVAL, "not a regular file")
-        refuse_protected(target)
+        _refuse_unfit(source, target)
         if source.family and target.family and source.family_formal != target.family_formal:
             raise _unshared("each of the files already shares blocks with other files")
         if source.extents is None:
@@ -144,6 +251,8 @@ class Clones:
             length -= length % BLOCK  # Only the last block of a file may have undefined bytes.
         self._require_enough(length)
         return length
+
+    # --- the steps of both -------------------------------------------------------------------------------------------
 
     async def _settle(self, source: Inode) -> None:
         """Ends all writes to the blocks of a file (GFS-71)."""
@@ -263,10 +372,17 @@ class Clones:
     def _reach(self, target: Inode, block: int, end: int) -> int:
         """Records that the clone has come to this block, or to the byte `end`, and returns that offset."""
         at = min(block * BLOCK, end)
-        target.size = max(target.size, at)
+        if not target.flags & fmt.TRUNCATING:
+            target.size = max(target.size, at)
         target.mtime_ns = target.ctime_ns = self._volume.world.wall_ns()
         self._volume.touch(target)
         return at
+
+
+def _refuse_unfit(source: Inode, target: Inode) -> None:
+    if not (source.is_regular and target.is_regular):
+        raise OSError(EINVAL, "not a regular file")
+    refuse_protected(target)
 
 
 def _unshared(reason: str) -> OSError:

@@ -205,7 +205,7 @@ class Content:
         if written < length and direct:
             write.raises = True  # The kernel makes EIO of a short write by io_uring or libaio; see `_note_failure`.
             if not write.append and written < len(fitting):
-                write.failure = self._short("for the rest")
+                write.failure = self.shortage("for the rest")
         elif written < length:
             write.outdated = offset + written if write.outdated < 0 else min(write.outdated, offset + written)
         if write.failure is None and written:
@@ -229,10 +229,11 @@ class Content:
         for first, upto in [(start, end)] if inode.outdated is None else inode.outdated.valid(start, end):
             part = memoryview(write.data)[first - start : upto - start]
             if first < upto and await self.write_held(inode, first, part) < upto - first:
-                raise self._short("on the device" if self._shortage[1] == ENOSPC else "within the quota")
+                raise self.shortage("on the device" if self._shortage[1] == ENOSPC else "within the quota")
         return write.length
 
-    def _short(self, where: str) -> OSError:
+    def shortage(self, where: str) -> OSError:
+        """Returns the error that has ended the last short write."""
         kind, number = self._shortage
         return kind(number, f"no space left {where}")
 

@@ -6,6 +6,7 @@ files count for quotas. One mount is killed. Then the log of the device is cut a
 
   * a read returns exactly the model's bytes, so no change of one file shows in another (GFS-67);
   * after a crash or ENOSPC, each byte is that of the version that was synced last, or of a later one (GFS-70, GFS-71);
+  * the clone of a whole file is complete or empty, also after a crash or ENOSPC (GFS-154);
   * fsck finds nothing, so the counts are right (GFS-68, GFS-69), and the removal of all files frees all their blocks.
 """
 
@@ -49,6 +50,7 @@ class History:
         self.versions = [(0, b"")]
         self.synced = [(0, 0)]  # From this length of the log on, no earlier version may come back.
         self.user = None
+        self.whole_clones = []
 
     @property
     def content(self):
@@ -61,12 +63,17 @@ class History:
         least = max(index for at, index in self.synced if at <= cut)
         return [content for at, content in self.versions[least:] if at <= cut]
 
+    def is_whole_clone(self, version):
+        return any(version is each for each in self.whole_clones)
+
     def check(self, found, versions, promise):
         sizes = [len(each) for each in versions]
         if not min(sizes) <= len(found) <= max(sizes):
             raise ViolationError(
                 f"{promise} {self.name!r} has {len(found)} bytes, and its versions {sorted(set(sizes))}"
             )
+        if found and found not in versions and all(self.is_whole_clone(each) for each in versions if each):
+            raise ViolationError(f"GFS-154 {self.name!r} has {len(found)} bytes, which are no whole clone")
         for at in range(0, len(found), SECTOR):
             sector = found[at : at + SECTOR]
             if not any(each.startswith(sector, at) for each in versions):
@@ -194,6 +201,13 @@ class Opened:
             self.play.clones += 1
             self.history.versions[-1] = (self.history.versions[-1][0], overlaid(content, offset, data[:count]))
 
+    async def clone_whole(self, source):
+        content = bytes(bytearray(source.history.content))  # This object stands for this version only.
+        self.history.whole_clones.append(content)
+        call = self.filesystem.clone_whole(source.handle, self.handle, kill_suidgid=False)
+        await self.change(content, call, len(content))
+        self.play.clones += 1
+
     async def sync(self):
         await self.filesystem.fsync(self.ino, self.handle, data_only=self.rng.random() < 0.5)
         self.history.synced.append((len(self.history.log), len(self.history.versions) - 1))
@@ -254,7 +268,7 @@ class Play:
             raise
         if rng.random() < 0.5 or not origin.content:
             await write()
-        await target.clone_from(source)
+        await (target.clone_whole if not history.content and rng.random() < 0.5 else target.clone_from)(source)
         for _ in range(rng.choice([0, 0, 2, 5])):
             await rng.choice(
                 [write, write, target.write, target.truncate, target.fallocate, target.sync, source.sync]

@@ -25,9 +25,10 @@ from corral.gfs.ops.sharing import Sharing
 from corral.gfs.space import families
 from corral.gfs.volume import VolumeOptions
 from tests.support.engines.direct_pump import pass_through
-from tests.support.gfs.clones import CONTENT, MIB, clone, fill_disk, free, inode_of, twins
+from tests.support.gfs.clones import CONTENT, MIB, clone, clone_whole, fill_disk, free, inode_of, twins
 from tests.support.gfs.mounted import ME, O_RDONLY, O_RDWR, O_WRONLY, Mounted, on_sparse_disk
 from tests.support.gfs.quotas import check_counted
+from tests.support.plants import source
 from tests.support.plants.beside import caught_by
 
 
@@ -163,6 +164,9 @@ def test_a_mount_of_an_earlier_version_keeps_the_feature_off() -> None:
     with pytest.raises(OSError, match="a version before") as raised:
         clone(m, "a", "b")
     assert raised.value.errno == EOPNOTSUPP
+    assert errno_of(lambda: clone_whole(m, "a", "b")) == EOPNOTSUPP
+    m.truncate("a", MIB - 1)
+    assert clone_whole(m, "a", "b") == MIB - 1
     assert not m.remount().volume.superblock.incompatible & fmt.CLONES
 
 
@@ -343,14 +347,15 @@ class Cancelled:
         return False
 
 
+async def cancel(call: Any, at: int) -> bool:
+    return await Cancelled(call, at)
+
+
 @pytest.mark.interpreted
 def test_a_cancelled_clone_or_copy_leaves_no_lock_and_no_wrong_count(monkeypatch: pytest.MonkeyPatch) -> None:
     async def work(reader: int, writer: int) -> None:
         await m.fs.clone(reader, 0, writer, 0, 1 << 40, kill_suidgid=False)
         await m.fs.write(0, writer, MIB, b"x", append=False, from_cache=False, kill_suidgid=False)
-
-    async def cancel(call: Any, at: int) -> bool:
-        return await Cancelled(call, at)
 
     m = fragmented(monkeypatch)
     content = m.read("b")
@@ -367,6 +372,94 @@ def test_a_cancelled_clone_or_copy_leaves_no_lock_and_no_wrong_count(monkeypatch
     assert at > 10
     assert m.read("b") == content
     m.unmount_clean()
+
+
+@pytest.mark.parametrize("size", [0, 5, BLOCK + 1, MIB - 1, MIB, 3 * MIB + 1])
+def test_a_whole_file_of_any_size_replaces_the_reserved_blocks_of_an_empty_one(size: int) -> None:
+    m = Mounted(4096)
+    m.write("a", CONTENT[:size])
+    m.truncate("a", size)
+    m.touch("b")
+    fallocate(m, "b", 0, 2 * MIB, FALLOC_KEEP_SIZE)
+    assert clone_whole(m, "a", "b") == size
+    assert bool(m.volume.superblock.incompatible & fmt.CLONES) == bool(inode_of(m, "b").family) == (size >= MIB)
+    assert errno_of(lambda: clone_whole(m, "a", "b" if size else "a")) == EINVAL
+    m.write("a", b"later")
+    m.remount()
+    assert m.read("b") == CONTENT[:size].ljust(size, b"\0")
+    m.unmount_clean()
+
+
+@pytest.mark.parametrize("size", [MIB - 1, 2 * MIB])
+def test_a_whole_clone_that_exceeds_its_quota_leaves_nothing(size: int) -> None:
+    m = Mounted(4096)
+    m.write("a", CONTENT[:size])
+    fallocate(m, "a", 8 * BLOCK, BLOCK, FALLOC_PUNCH_HOLE | FALLOC_KEEP_SIZE)
+    m.touch("b")
+    m.run(m.fs.switch_quotas(on=True))
+    used = m.run(m.fs.get_quota("user", ME.uid)).used_bytes
+    m.run(m.fs.set_quota("user", ME.uid, used + size // 2, 0))
+    assert errno_of(lambda: clone_whole(m, "a", "b")) == EDQUOT
+    assert (m.stat("b").size, m.run(m.fs.get_quota("user", ME.uid)).used_bytes) == (0, used), "GFS-154"
+    m.unmount_clean()
+
+
+@pytest.mark.interpreted
+def test_a_whole_clone_is_empty_after_a_commit_and_a_crash_in_any_of_its_waits(monkeypatch: pytest.MonkeyPatch) -> None:
+    m = fragmented(monkeypatch)
+    content, unfinished = m.read("b"), 0
+    for at in count():
+        m.remount()
+        m.touch("c")
+        was_cancelled = m.run(cancel(m.fs.clone_whole(m.open("b")[1], m.open("c")[1], kill_suidgid=False), at))
+        m.sync()
+        m.crash()
+        assert m.read("c") == (b"" if was_cancelled else content), "GFS-154"
+        if not was_cancelled:
+            break
+        unfinished += bool(inode_of(m, "c").family)
+        if at % 2:
+            m.truncate("c", MIB)
+            assert not any(m.read("c")), "GFS-154"
+        m.rm("c")
+    assert unfinished > 3
+    m.unmount_clean()
+
+
+@caught_by("GFS-154", test_a_whole_clone_is_empty_after_a_commit_and_a_crash_in_any_of_its_waits)
+def test_plant_a_whole_clone_grows_with_each_step(monkeypatch: pytest.MonkeyPatch) -> None:
+    source.rewrite(monkeypatch, Clones, "_share_all", "target.flags |= fmt.TRUNCATING", "pass")
+
+
+def test_a_whole_clone_has_one_moment_of_a_file_that_grows() -> None:
+    async def append() -> None:
+        """Adds a block, and then names the new size at the start of the file, as qcow2 does."""
+        for size in range(MIB + BLOCK, MIB + 40 * BLOCK, BLOCK):
+            for offset in (size - BLOCK, 0):
+                await m.fs.write(0, guest, offset, b"%4096d" % size, append=False, from_cache=False, kill_suidgid=False)
+
+    m = Mounted(4096)
+    m.write("a", b"%4096d" % MIB * 256)
+    guest, names = m.open("a", O_RDWR | O_DIRECT)[1], [f"clone{number}" for number in range(8)]
+    for name in names:
+        m.touch(name)
+    targets = [m.open(name)[1] for name in names]
+    m.world.spawn(append(), "guest")
+    for target in targets:
+        m.run(m.fs.clone_whole(guest, target, kill_suidgid=False))
+        m.sync()
+    m.world.settle()
+    clones = [m.read(name) for name in names]
+    assert {len(each) - int(each[:BLOCK]) for each in clones} <= {0, BLOCK}, "GFS-154"
+    assert len(set(clones)) > 2
+
+
+@caught_by("GFS-154", test_a_whole_clone_has_one_moment_of_a_file_that_grows)
+def test_plant_the_size_is_taken_before_the_hold(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def early(self: Clones, reader: int, writer: int, **options: bool) -> int:
+        return await self.clone(reader, 0, writer, 0, self._content.handles.get(reader).inode.size, **options)
+
+    monkeypatch.setattr(Clones, "clone_whole", early)
 
 
 def rewrite(m: Mounted, number: int, change: Callable[[bytearray], object]) -> None:

@@ -1,0 +1,1 @@
+"""Clones of an image that a guest writes, on two kernels."""
