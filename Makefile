@@ -78,7 +78,10 @@ test-slow: $(STAMP)  ## the slow tests of the engines: long simulations, planted
 test-kernels: $(STAMP)  ## the slow tests with Linux's DLM, TIPC and FUSE, in user-mode kernels
 	$(PYTEST) -n 2 --dist worksteal -m slow $(KERNELS)
 
-.PHONY: test-clones
+.PHONY: test-clones test-direct
+test-direct: $(STAMP)  ## direct requests beside clones, kills and losses of power, judged by a model (root): MINUTES=30 [SEED=n]
+	$(BIN)/python -m tests.integration.direct --minutes $(MINUTES) $(if $(filter-out file,$(origin SEED)),--seed $(SEED))
+
 test-clones: $(STAMP)  ## two hosts clone the growing image of a guest, on this kernel and on Linux in user mode (root): CLONES=100 for each host
 	CLONES=$(or $(CLONES),100) $(PYTEST) -s tests/clones
 

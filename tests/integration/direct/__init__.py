@@ -1,0 +1,1 @@
+"""A checker of the direct path with real processes (tests/README.md)."""
