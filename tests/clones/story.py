@@ -1,6 +1,6 @@
-"""Two hosts clone a qcow2 image while QEMU writes ordered records into it (GFS-154).
+"""Hosts clone a qcow2 image while QEMU writes ordered records into it (GFS-154).
 
-    python -m tests.clones.story DISK DIRECTORY CLONES
+    python -m tests.clones.story DISK DIRECTORY HOSTS CLONES
 
 The file has 10 GiB, mostly as holes. The records go in turn to its start, to a place behind 9 GiB, and to a new cluster
 at its end. Each is flushed before the next one begins, so a state of the disk has the first records and no others.
@@ -17,7 +17,7 @@ from functools import cache
 from pathlib import Path
 
 from corral.fuse.ioctl import cloning
-from tests.support.real.stories import pair_on, until
+from tests.support.real.stories import cluster_on, until
 
 GIB, CLUSTER, RECORD = 1 << 30, 1 << 16, 512
 AREAS = ((0, RECORD), (9 * GIB, RECORD), (10 * GIB, CLUSTER))  # Each has its start and the distance of its records.
@@ -109,7 +109,7 @@ def check_the_kernel(mount):
         assert copy.read_bytes() == content
 
 
-def run(disk, directory, count):
+def run(disk, directory, hosts, count):
     def clone_on(node):
         mount, made = cluster.mounts.place(node), []
         for number in range(count):
@@ -119,24 +119,24 @@ def run(disk, directory, count):
             made.append((target, least, guest.flushed + 1))
         return made
 
-    with pair_on(disk, directory, detect=20) as cluster, ThreadPoolExecutor() as pool:
+    with cluster_on(disk, directory, nodes=hosts, detect=20) as cluster, ThreadPoolExecutor() as pool:
         guest = Guest(cluster.mounts.place(1) / IMAGE)
         create = ["qemu-img", "create", "-q", "-f", "qcow2", "-o", "preallocation=metadata", guest.image, "10G"]
         for command in (create, ["qemu-img", "resize", "-q", guest.image, "20G"]):
             subprocess.run(command, check=True)
         running = pool.submit(guest.run)
         try:
-            clones = [each for made in pool.map(clone_on, (1, 2)) for each in made]
+            clones = [each for made in pool.map(clone_on, cluster.config.node_ids) for each in made]
         finally:
             guest.ending.set()
             running.result()
         for each in clones:
             check(*each)
         check_the_kernel(cluster.mounts.place(1))
-        for node in (1, 2):
+        for node in cluster.config.node_ids:
             cluster.mounts.unmount(node)
     print(f"Linux {os.uname().release}: {len(clones)} clones during {guest.flushed} records; {PASSED}")
 
 
 if __name__ == "__main__":
-    run(Path(sys.argv[1]), Path(sys.argv[2]), int(sys.argv[3]))
+    run(Path(sys.argv[1]), Path(sys.argv[2]), *map(int, sys.argv[3:]))

@@ -13,6 +13,7 @@ from tests.clones import story
 from tests.support.real import usermode
 
 CLONES = int(os.environ.get("CLONES", "3"))
+USER_MODE_HOSTS = 2 if "CLONES" in os.environ else 1  # The start of a node takes most of the time there.
 SECONDS = 300 + 20 * CLONES
 SCRIPT = f"""
 mount -t proc none /proc
@@ -21,9 +22,8 @@ mount -t tmpfs none /run
 insmod /usr/lib/uml/modules/$(uname -r)/kernel/fs/fuse/fuse.ko
 ip link set lo up
 cd {shlex.quote(str(usermode.ROOT))}
-TMPDIR=/run {shlex.quote(sys.executable)} -m tests.clones.story /dev/ubda /run/cluster {CLONES} > /run/output 2>&1 ||
+TMPDIR=/run {shlex.quote(sys.executable)} -m tests.clones.story /dev/ubda /run/cluster {USER_MODE_HOSTS} {CLONES} ||
     tail /run/cluster/*/*.log
-cat /run/output
 """
 
 pytestmark = [
@@ -45,12 +45,13 @@ def disk(tmp_path):
 @pytest.mark.root
 @pytest.mark.fuse
 def test_clones_have_one_moment_on_this_kernel(disk, tmp_path):
-    story.run(disk, tmp_path / "c", CLONES)
+    story.run(disk, tmp_path / "c", 2, CLONES)
 
 
 @pytest.mark.skipif(shutil.which(usermode.KERNEL) is None, reason="needs Debian's user-mode-linux")
 def test_clones_have_one_moment_in_user_mode(disk, tmp_path):
-    usermode.require_guests(tmp_path)
     compileall.compile_dir(usermode.ROOT / "src", quiet=2)  # Otherwise each process of the guest would compile it.
     print(printed := usermode.boot(tmp_path, SCRIPT, SECONDS, "mem=1280M", f"ubda={disk}"))
+    if story.PASSED not in printed:
+        usermode.require_guests(tmp_path)
     assert story.PASSED in printed

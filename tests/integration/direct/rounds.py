@@ -21,7 +21,7 @@ from tests.integration.direct.lun import recording_lun
 from tests.integration.direct.model import SIZE, History, Violation, now, stamped
 from tests.integration.guests import KEEP_SIZE, MIB, PAGE, PUNCH_HOLE, fallocate, opened
 from tests.support.engines.gfs.crash import survey
-from tests.support.real.stories import pair_on
+from tests.support.real.stories import cluster_on
 
 NODES = (1, 2)
 IMAGES = ("images/a", "images/b")
@@ -193,7 +193,7 @@ class Site:
 @contextmanager
 def site_in(directory, seed):
     """At the end, fsck must find nothing."""
-    with recording_lun(directory) as lun, pair_on(lun.device, directory / "c", detect=3) as cluster:
+    with recording_lun(directory) as lun, cluster_on(lun.device, directory / "c", nodes=2, detect=3) as cluster:
         yield Site(cluster, lun, seed)
         for node in NODES:
             cluster.mounts.unmount(node)

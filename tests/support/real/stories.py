@@ -225,15 +225,15 @@ class Work:
 
 
 @contextlib.contextmanager
-def pair_on(disk: Path, root: Path, *, detect: float) -> Iterator[LocalCluster]:
-    """Yields two nodes that have mounted the filesystem `local:home` of a disk. A failed mount stays dead."""
+def cluster_on(disk: Path, root: Path, *, nodes: int, detect: float) -> Iterator[LocalCluster]:
+    """Yields nodes that have mounted the filesystem `local:home` of a disk. A failed mount stays dead."""
     layout = Layout(root)
-    cluster = LocalCluster(layout, make(layout, 2, detect=detect), lambda _: None)
+    cluster = LocalCluster(layout, make(layout, nodes, detect=detect), lambda _: None)
     cluster.mounts.options = "noautoremount"
     layout.disk.symlink_to(disk)
     try:
         cluster.up()
-        for node in (1, 2):
+        for node in cluster.config.node_ids:
             cluster.mounts.mount(node)
         yield cluster
     finally:
