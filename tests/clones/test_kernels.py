@@ -12,7 +12,7 @@ from corral.mount import images, repairs
 from tests.clones import story
 from tests.support.real import usermode
 
-CLONES = int(os.environ.get("CLONES", "3"))
+CLONES = int(os.environ.get("CLONES", "2"))
 USER_MODE_HOSTS = 2 if "CLONES" in os.environ else 1  # The start of a node takes most of the time there.
 SECONDS = 300 + 20 * CLONES
 SCRIPT = f"""

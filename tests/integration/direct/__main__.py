@@ -29,6 +29,6 @@ with site_in(directory, options.seed) as site:
         waiting = waiting or [*site.rng.sample(list(TROUBLES), len(TROUBLES)), "none", "none"]
         habits, trouble = site.rng.choices(HABITS, k=2), waiting.pop()
         print(f"{time.strftime('%T')} depths {[each.depth for each in habits]}, trouble: {trouble}", flush=True)
-        site.play(habits, trouble, requests=300, cuts=4)
+        site.play(habits, trouble, requests=300, cuts=(4, 4))
 shutil.rmtree(directory)
 print(f"no violation, and fsck is clean: {dict(site.totals)}")

@@ -40,6 +40,7 @@ class Guest:
     def __init__(self, path, history, habit, rng):
         self.history, self.habit, self.rng = history, habit, rng
         self.fd = os.open(path, os.O_RDWR | os.O_DIRECT)
+        os.fstat(self.fd)  # Otherwise reads would end at the size that this node knew last. QEMU asks too.
         self.reads, self.errors = [], Counter()
         self.begun = self.ended = self.goal = 0
         self.ending = threading.Event()

@@ -8,7 +8,7 @@ import errno
 import os
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from itertools import count
 from random import Random
 from typing import NamedTuple
@@ -19,7 +19,7 @@ from tests.integration.commands import command
 from tests.integration.direct.guest import Guest
 from tests.integration.direct.lun import recording_lun
 from tests.integration.direct.model import SIZE, History, Violation, now, stamped
-from tests.integration.guests import KEEP_SIZE, MIB, PAGE, PUNCH_HOLE, fallocate, opened
+from tests.integration.guests import MIB, PAGE, PUNCH_HOLE, fallocate, opened
 from tests.support.engines.gfs.crash import survey
 from tests.support.real.stories import cluster_on
 
@@ -53,8 +53,8 @@ class Site:
         return self.cluster.mounts.place(node or self.rng.choice(NODES)) / name
 
     def play(self, habits, trouble, *, requests, cuts):
-        """Plays one round, with a habit for each guest. It examines up to `cuts` aimed losses of power, and as many
-        others. Raises Violation."""
+        """Plays one round, with a habit for each guest. `cuts` has the greatest numbers of aimed and of other losses of
+        power that it examines. Raises Violation."""
         self._prepare(trouble)
         histories = [History(name, self.path(name).read_bytes()) for name in IMAGES]
         hosts, begun = [self.rng.choice(NODES) for _ in IMAGES], now()
@@ -91,7 +91,10 @@ class Site:
             self._limit(sum(self.path(name).stat().st_blocks * 512 for name in IMAGES) + 32 * PAGE)
         if trouble == "full":
             with opened(self.path("ballast")) as fd:
-                fallocate(fd, KEEP_SIZE, 0, (os.fstatvfs(fd).f_bavail - rng.randrange(64, 512)) * PAGE)
+                with suppress(OSError):
+                    for offset in count(0, MIB // 4):
+                        os.posix_fallocate(fd, offset, MIB // 4)
+                os.ftruncate(fd, offset - rng.randrange(64, 512) * PAGE)
         for node in NODES:
             self._sync(node)
 
@@ -169,7 +172,7 @@ class Site:
     def _crashes(self, begun, ended, cuts):
         """Yields times of the round, each with a disk. The aimed ones have a commit, and lack the data before it."""
         lun, rng = self.lun, self.rng
-        aimed, others = (sorted(rng.randrange(begun, ended) for _ in range(cuts)) for _ in range(2))
+        aimed, others = (sorted(rng.randrange(begun, ended) for _ in range(most)) for most in cuts)
         for at in lun.follow(ended):
             if aimed and aimed[0] <= at and lun.has_commit_behind_data:
                 del aimed[0]

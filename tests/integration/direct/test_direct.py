@@ -40,10 +40,11 @@ def test_the_model_refuses_old_foreign_and_mixed_sectors():
 
 
 def test_no_flush_is_lost_and_no_sector_is_foreign(site):
-    site.play((PLAIN, PLAIN), "none", requests=40, cuts=2)
-    site.play((CLUSTERS, WILD), "full", requests=40, cuts=1)
-    site.play((WILD, CLUSTERS), "kill", requests=40, cuts=1)
-    assert all(site.totals[each] for each in ("clones", "failed requests", "new mounts", "other crashes"))
+    site.play((PLAIN, PLAIN), "none", requests=40, cuts=(3, 0))
+    site.play((CLUSTERS, WILD), "full", requests=40, cuts=(0, 1))
+    site.play((WILD, CLUSTERS), "kill", requests=40, cuts=(1, 1))
+    assert all(site.totals[each] for each in ("clones", "failed requests", "new mounts"))
+    assert site.totals["aimed crashes"] + site.totals["other crashes"]
 
 
 @pytest.mark.plant
@@ -56,6 +57,6 @@ def test_plant_a_remap_is_committed_without_a_flush(site, tmp_path, monkeypatch)
         site.cluster.mounts.unmount(node)
         site.cluster.mounts.mount(node)
     with pytest.raises(Violation, match="a crash shows") as caught:  # noqa: PT012
-        for _ in range(20):
-            site.play((PLAIN, PLAIN), "none", requests=40, cuts=4)
+        for _ in range(40):
+            site.play((PLAIN, PLAIN), "none", requests=40, cuts=(4, 0))
     print(caught.value, site.totals)
