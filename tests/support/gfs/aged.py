@@ -1,7 +1,11 @@
 """Builds a filesystem with every feature and a past, and a model of its files that shares no code with fsck."""
 
-from contextlib import suppress
+import tarfile
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
+from inspect import isfunction
+from pathlib import Path
 from random import Random
 from stat import S_ISDIR, S_ISLNK
 from struct import unpack_from
@@ -11,24 +15,28 @@ from corral.api.gfs import FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, ROOT, Caller, Ch
 from corral.gfs.disk import extent
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.acl import ACCESS
+from corral.gfs.disk.extentnode import ExtentNode
 from corral.gfs.tools import mkfs
 from tests.support.gfs.acls import acl_of
 from tests.support.gfs.mounted import ME, O_RDONLY, O_WRONLY, Mounted
-from tests.support.gfs.world import BLOCK
+from tests.support.gfs.world import BLOCK, MemoryDisk, World
 
 SUPERUSER = Caller(0, 0, 1)
 SECRET = b"content of a user"  # Every file has this text.
 BLOCKS = 4096
+STORED = sorted(Path(__file__).parents[2].glob("released/*/cluster.tar.xz"))
 
 
 @dataclass
 class File:
-    """`needs` has the blocks without which it cannot come back whole. `data` is a part of them."""
+    """`needs` has the blocks without which it cannot come back whole. `data` is a part of them. `index` has
+    its other extent nodes."""
 
     content: bytes
     paths: list[str] = field(default_factory=list)
     needs: set[int] = field(default_factory=set)
     data: set[int] = field(default_factory=set)
+    index: set[int] = field(default_factory=set)
 
 
 @dataclass
@@ -43,13 +51,23 @@ class Model:
 
 @dataclass
 class Aged:
-    """`earlier` has images of the same disk from its past. The first is of a former filesystem."""
+    """`earlier` has images of the same disk from its past. The first is of a former filesystem. `written` has
+    the texts that each file was ever given, by each name that it has had. `overwritten` has the content of blocks
+    before their last write."""
 
     image: bytes
     earlier: list[bytes]
     model: Model
     journals: set[int]
     has_crashed: bool
+    written: dict[str, set[bytes]]
+    overwritten: dict[int, bytes]
+
+    def foreign_blocks(self, path: str, content: bytes) -> list[bytes]:
+        """Returns the blocks of a content that were never written to the file of this name."""
+        own = self.written.get(path.rpartition("/")[2])
+        blocks = [content[at : at + BLOCK] for at in range(0, len(content), BLOCK)] if own is not None else []
+        return [each for each in blocks if not any(text.startswith(each[:32].rstrip(b"\0")) for text in (b"", *own))]
 
 
 def clone(m: Mounted, source: str, target: str) -> None:
@@ -115,6 +133,7 @@ class _Life:
     def __init__(self, m: Mounted, rng: Random, *, clones: bool) -> None:
         self.m, self.rng, self.count = m, rng, 0
         self.directories, self.files = [""], []
+        self.written: dict[str, set[bytes]] = {}
         self.steps = [self.small] * 4 + [self.large, self.sparse, self.change, self.remove, self.remove, self.move]
         self.steps += [self.mkdir, self.mkdir, self.link, self.symlink, self.attributes] + [self.clone] * 2 * clones
 
@@ -126,18 +145,42 @@ class _Life:
     def text(self, length: int) -> bytes:
         return ((SECRET + self.rng.randbytes(15)) * (length // 32 + 1))[:length]
 
+    def texts_of(self, path: str, same: set[bytes] | None = None) -> set[bytes]:
+        return self.written.setdefault(path.rpartition("/")[2], set() if same is None else same)
+
+    def write(self, path: str, text: bytes, offset: int = 0) -> None:
+        self.texts_of(path).add(text[:32])
+        self.m.write(path, text, offset)
+
+    def replace(self) -> None:
+        """Removes an image that is on the disk. The next one gets its blocks."""
+        index = max(self.rng.sample(range(len(self.files)), min(8, len(self.files))), key=self.size_of)
+        self.m.rm(old := self.files.pop(index))
+        self.m.sync()
+        self.sparse(old.rpartition("/")[0])
+
+    def trim(self) -> None:
+        """A guest gives blocks back, and writes elsewhere."""
+        path = self.files[max(self.rng.sample(range(len(self.files)), min(8, len(self.files))), key=self.size_of)]
+        fallocate(self.m, path, self.rng.randrange(20), self.rng.randrange(1, 30), FALLOC_PUNCH_HOLE | FALLOC_KEEP_SIZE)
+        self.write(path, self.text(self.rng.randrange(1, 4) * BLOCK), self.rng.randrange(70) * BLOCK)
+        self.m.sync()
+
+    def size_of(self, index: int) -> int:
+        return self.m.stat(self.files[index]).size
+
     def small(self, directory: str | None = None) -> None:
-        self.m.write(path := self.name(directory), self.text(self.rng.randrange(40, 3000)))
+        self.write(path := self.name(directory), self.text(self.rng.randrange(40, 3000)))
         self.files.append(path)
 
     def large(self) -> None:
-        self.m.write(path := self.name(), self.text(self.rng.randrange(4000, 80_000)))
+        self.write(path := self.name(), self.text(self.rng.randrange(4000, 80_000)))
         self.files.append(path)
 
-    def sparse(self) -> None:
-        self.files.append(path := self.name())
+    def sparse(self, directory: str | None = None) -> None:
+        self.files.append(path := self.name(directory))
         for block in range(0, self.rng.choice([6, 24, 70]), 2):
-            self.m.write(path, self.text(BLOCK), block * BLOCK)
+            self.write(path, self.text(BLOCK), block * BLOCK)
 
     def change(self) -> None:
         path, first, count = self.rng.choice(self.files), self.rng.randrange(12), self.rng.randrange(1, 20)
@@ -149,7 +192,7 @@ class _Life:
             case 2:
                 self.m.truncate(path, first * 3000 + 40)
             case _:
-                self.m.write(path, self.text(count * 1000), first * BLOCK)
+                self.write(path, self.text(count * 1000), first * BLOCK)
 
     def remove(self) -> None:
         if len(self.files) > 3:
@@ -158,6 +201,7 @@ class _Life:
     def move(self) -> None:
         index, path = self.rng.randrange(len(self.files)), self.name()
         self.m.mv(self.files[index], path)
+        self.texts_of(path, self.texts_of(self.files[index]))
         self.files[index] = path
 
     def mkdir(self) -> None:
@@ -167,7 +211,8 @@ class _Life:
             self.small(path)
 
     def link(self) -> None:
-        self.m.link(self.rng.choice(self.files), path := self.name())
+        self.m.link(old := self.rng.choice(self.files), path := self.name())
+        self.texts_of(path, self.texts_of(old))
         self.files.append(path)
 
     def symlink(self) -> None:
@@ -180,7 +225,8 @@ class _Life:
         self.m.run(self.m.fs.setattr(ino, Changes(uid=self.rng.randrange(1000, 1003)), None, SUPERUSER))
 
     def clone(self) -> None:
-        clone(self.m, self.rng.choice(self.files), path := self.name())
+        clone(self.m, source := self.rng.choice(self.files), path := self.name())
+        self.texts_of(path).update(self.texts_of(source))
         self.files.append(path)
 
     def live(self, steps: int) -> None:
@@ -196,17 +242,44 @@ def _mount(m: Mounted, slot: int, *, is_released: bool) -> None:
         m.volume.journal.fsid = 0
 
 
-def aged(seed: int) -> Aged:
-    """The trees of extents have small nodes, so that they have several levels. Some seeds write no fsid, as the
-    released versions."""
+@contextmanager
+def unmarked_nodes(is_released: bool = True) -> Iterator[None]:
+    """Extent nodes get no formal number, as in the versions up to 0.3.0. Compiled engines cannot be patched."""
+    pack = ExtentNode.pack
+
+    def unmarked(node: ExtentNode) -> bytearray:
+        (block := pack(node))[48:56] = bytes(8)
+        return block
+
+    with patch.object(ExtentNode, "pack", unmarked) if is_released and isfunction(pack) else nullcontext():
+        yield
+
+
+def _run_guests(m: Mounted, rng: Random, life: _Life, upgrade: int, *, is_released: bool) -> None:
+    """Guests change their images on one node after the other. The nodes have this version from turn `upgrade` on."""
+    life.steps = [life.replace, life.trim, life.trim, life.sparse, life.large, life.change, life.remove, life.steps[-1]]
+    for turn in range(5):
+        with unmarked_nodes(turn < upgrade):
+            m.run(m.fs.destroy())
+            _mount(m, rng.randrange(m.volume.superblock.journals), is_released=is_released and turn < upgrade)
+            life.live(6)
+            m.sync()
+
+
+def aged(seed: int, *, has_guests: bool = False) -> Aged:
+    """The trees of extents have small nodes, so that they have several levels. Some seeds write as the released
+    versions do: no formal number in the extent nodes, and up to 0.2.0 no fsid."""
     rng = Random(seed)
     is_released, has_crashed = rng.random() < 0.4, rng.random() < 0.25
-    with patch.object(extent, "ROOT_ITEMS", 3), patch.object(extent, "NODE_ITEMS", 4):
+    upgrade = rng.choice([2, 5] if is_released else [0, 0, 0, 0, 2, 5]) if has_guests else 5 * is_released
+    with patch.object(extent, "ROOT_ITEMS", 3), patch.object(extent, "NODE_ITEMS", 4), ExitStack() as version:
+        version.enter_context(unmarked_nodes(upgrade > 0))
         m = Mounted(BLOCKS, journal_blocks=128, bitmaps=(bitmaps := rng.choice([1, 1, 2])))
         m.volume.journal.fsid *= not is_released
         _Life(m, rng, clones=False).live(15)
         m.run(m.fs.destroy())
         earlier = [bytes(m.disk.content)]
+        m.disk.log = [] if has_guests else None
         geometry = {"journals": 2, "journal_blocks": 128, "rgrp_blocks": 1024, "bitmaps": bitmaps}
         m.run(mkfs.format(m.world, m.disk, cluster="c", name="n", **geometry))
         _mount(m, 0, is_released=is_released)
@@ -218,16 +291,54 @@ def aged(seed: int) -> Aged:
                 m.run(m.fs.destroy())
                 earlier.append(bytes(m.disk.content))
                 _mount(m, era, is_released=is_released)
+        if has_guests:
+            m.sync()
+            version.close()
+            _run_guests(m, rng, life, upgrade, is_released=is_released)
         if rng.random() < 0.3:
             fill(m, "ballast")
         m.sync()
-        crashed, found = bytes(m.disk.content), contents(m)
-        m.run(m.fs.destroy())
+        return _finish(m, life, earlier, bytes(m.disk.content) if has_crashed else None)
+
+
+def stored(archive: Path, seed: int) -> Aged:
+    """Returns the disk of a cluster of a release that lost power. With some seeds, this version has used it since."""
+    with tarfile.open(archive) as files:
+        image = files.extractfile("disk.img").read()
+    m, rng = Mounted.__new__(Mounted), Random(seed)
+    m.world = World()
+    m.world.set_wall(fmt.SUPER.read(image, fmt.SUPERBLOCK_AT * BLOCK + fmt.HEADER_SIZE)["created_ns"] + 10**14)
+    m.disk = MemoryDisk(m.world, 0, bytearray(image))
+    m.mount()
+    life = _Life(m, rng, clones=True)
+    if rng.random() < 0.5:
+        return _finish(m, life, [image, image], image)
+    m.disk.log = []
+    _run_guests(m, rng, life, 0, is_released=False)
+    return _finish(m, life, [image, image], None)
+
+
+def _overwritten(first: bytes, log: list) -> dict[int, bytes]:
+    now, before = {}, {}
+    for _, offset, data in (entry for entry in log if entry[0] == "write"):
+        for at in range(0, len(data), BLOCK):
+            number = (offset + at) // BLOCK
+            before[number] = now.get(number) or first[offset + at : offset + at + BLOCK].ljust(BLOCK, b"\0")
+            now[number] = data[at : at + BLOCK]
+    return before
+
+
+def _finish(m: Mounted, life: _Life, earlier: list[bytes], crashed: bytes | None) -> Aged:
+    log = m.disk.log or []
+    if crashed:
+        m.disk.log = None
+    found = contents(m)
+    m.run(m.fs.destroy())
     clean, superblock = bytes(m.disk.content), m.volume.superblock
     dinodes = [number for name, (_, number) in m.volume.system.items() if name.startswith(b"journal")]
     journals = {block for number in dinodes for block in (number, *_extents(clean, number)[1])}
     model = _model(clean, superblock.root, found)
-    return Aged(crashed if has_crashed else clean, earlier, model, journals, has_crashed)
+    return Aged(crashed or clean, earlier, model, journals, bool(crashed), life.written, _overwritten(earlier[0], log))
 
 
 def _operate(m: Mounted, rng: Random, life: _Life, era: int) -> None:
@@ -253,19 +364,32 @@ def _head(image: bytes, number: int) -> dict:
     return fmt.DINODE_HEAD.read(image, number * BLOCK + fmt.HEADER_SIZE)
 
 
-def _extents(image: bytes, number: int) -> tuple[set[int], set[int]]:
-    """Returns the lowest nodes of a file, and its written blocks."""
-    head, leaves, data = _head(image, number), set(), set()
+def _extents(image: bytes, number: int) -> tuple[set[int], set[int], set[int]]:
+    """Returns the lowest nodes of a file, its written blocks, and its other nodes."""
+    head, leaves, data, upper = _head(image, number), set(), set(), set()
     waiting = [] if head["flags"] & fmt.STUFFED else [(number * BLOCK + 256, head["height"], head["items"])]
     while waiting:
         at, level, items = waiting.pop()
         for _, block, count, flags in (unpack_from("<QQII", image, at + 24 * index) for index in range(items)):
             if level:
-                leaves.update([block] * (level == 1))
+                (leaves if level == 1 else upper).add(block)
                 waiting.append((block * BLOCK + 64, *unpack_from("<HH", image, block * BLOCK + 32)))
             elif flags != fmt.UNWRITTEN:
                 data.update(range(block, block + count))
-    return leaves, data
+    return leaves, data, upper
+
+
+def owned(image: bytes, number: int) -> set[int] | None:
+    """Returns the blocks of the extents in one dinode or leaf, or the children of another node."""
+    kind, head = fmt.HEADER.unpack_from(image, number * BLOCK)[1], _head(image, number)
+    if kind == fmt.DINODE:
+        at, items = 256, 0 if head["flags"] & fmt.STUFFED else head["items"]
+    elif kind == fmt.EXTENT_NODE:
+        at, items = 64, unpack_from("<H", image, number * BLOCK + 34)[0]
+    else:
+        return None
+    extents = (unpack_from("<8xQI", image, number * BLOCK + at + 24 * index) for index in range(items))
+    return {block for first, count in extents for block in range(first, first + max(count, 1))}
 
 
 def _model(image: bytes, root: int, found: dict[str, tuple[int, bytes | None]]) -> Model:
@@ -275,7 +399,7 @@ def _model(image: bytes, root: int, found: dict[str, tuple[int, bytes | None]]) 
         if content is not None:
             file = model.files.setdefault(number, File(content))
             file.paths.append(path)
-            leaves, file.data = _extents(image, number)
+            leaves, file.data, file.index = _extents(image, number)
             file.needs = {number, *leaves, *file.data, *[head["xattr"]] * S_ISLNK(head["mode"])} - {0}
             continue
         areas = {number: (256, head["items"])}

@@ -8,6 +8,8 @@ GFS-103  A file that was right before a repair is right after it, also after new
 GFS-104  A file that has lost content is named, if its metadata shows the loss.
 GFS-105  A dump gives the same findings, and contains no data.
 GFS-106  A file whose dinode, lowest extent nodes and data are intact comes back, under its name if that is intact.
+GFS-144  No file under a known name has bytes that were another file's.
+GFS-145  A file that differs from its model is named, or the report says that files it cannot name may be affected.
 """
 
 import sys
@@ -24,11 +26,12 @@ from corral.gfs.tools import dump
 from corral.gfs.tools.fsck import check as fsck
 from corral.gfs.tools.fsck import verify
 from corral.gfs.tools.fsck.locate import Choice
-from tests.support.gfs.aged import SECRET, Aged, aged, contents, fill
+from tests.support.gfs.aged import SECRET, STORED, Aged, aged, contents, fill, owned, stored
 from tests.support.gfs.mounted import Mounted
 from tests.support.gfs.world import BLOCK, MemoryDisk, World
 
 KINDS = ("zeros", "noise", "bit", "older", "misplaced", "former", "unreadable", "stripe")
+OUTDATED = {"older", "former", "lost write", "several"}  # Such a block may have a right checksum.
 
 
 class FailingDisk(MemoryDisk):
@@ -94,6 +97,8 @@ class Wreck:
             block[rng.randrange(rng.choice([32, 256, BLOCK]))] ^= 1 << rng.randrange(8)
         elif kind == "misplaced":
             block = self.old.image[self.target() * BLOCK :][:BLOCK]
+        elif kind == "lost write":
+            block = self.old.overwritten.get(number, block)
         elif kind in ("older", "former"):
             block = (rng.choice(self.old.earlier[1:]) if kind == "older" else self.old.earlier[0])[place] or block
         else:
@@ -102,6 +107,21 @@ class Wreck:
         if block != self.image[place] or number in self.bad:
             self.image[place] = block
             self.damaged[number] = kind if number not in self.damaged else "several"
+
+    def hit_image(self) -> None:
+        """Damages the metadata of a file with data, and sometimes the header of its group too."""
+        rng = self.rng
+        number, file = rng.choice([each for each in self.old.model.files.items() if each[1].data])
+        self.damage(
+            rng.choice(["lost write", "zeros"]), rng.choice([number, rng.choice(sorted(file.needs - file.data))])
+        )
+        if rng.random() < 0.25:
+            self.damage(rng.choice(["lost write", "zeros"]), max(at for at in self.blocks[fmt.RGRP] if at < number))
+
+    def is_outdated(self, number: int) -> bool:
+        """Returns whether a damaged block looks sound."""
+        block = self.image[number * BLOCK : (number + 1) * BLOCK]
+        return self.damaged.get(number) in OUTDATED and fmt.belongs(block, number, fmt.fsid_of(block))
 
     def mutate(self, number: int) -> None:
         """Changes one field, and makes the checksum right again."""
@@ -179,20 +199,47 @@ def judge(wreck: Wreck, found: dict[str, tuple[int, bytes | None]], report: fsck
     for path, (number, _) in found.items():
         paths.setdefault(number, []).append(path)
     broken = [path + "/" for path, blocks in model.directories.values() if blocks & lost]
-    is_outdated = not {"older", "former", "several"}.isdisjoint(damaged.values())  # It may have an earlier name.
+    is_outdated = not OUTDATED.isdisjoint(damaged.values())  # It may have an earlier name.
     named = {finding.path for finding in report.findings}
+    doubted = {finding.block for finding in report.findings if finding.code == "doubtful"}
     for number, file in model.files.items():
         is_right = number in paths and found[paths[number][0]][1] == file.content
         sound_paths = [path for path in file.paths if not path.startswith(tuple(broken))]
         if not file.needs & lost and not file.data & damaged.keys():
             assert is_right, f"GFS-106 {file.paths} of inode {number} is {'wrong' if number in paths else 'gone'}"
+            if number in doubted and file.index & lost:  # Only a search has found its leaves.
+                continue
             assert set(sound_paths) <= set(paths[number]), f"GFS-106 {file.paths} is now {paths[number]}"
             names = {path.rpartition("/")[2] for path in file.paths if model.entries[path] not in lost}
             kept = {path.rpartition("/")[2] for path in paths[number]}
             assert not names or names & kept or is_outdated, f"GFS-106 {file.paths} is {paths[number]}"
         elif not is_right and sound_paths and not file.data & damaged.keys():
-            is_hidden = any(damaged.get(block) in ("older", "former", "several") for block in file.needs)
+            is_hidden = any(damaged.get(block) in OUTDATED for block in file.needs)
             assert is_hidden or named & set(file.paths), f"GFS-104 {file.paths} is not named"
+
+
+def judge_owners(wreck: Wreck, found: dict[str, tuple[int, bytes | None]], report: fsck.Report) -> None:
+    """Data has no checksums, so a file with damaged data is left out. An outdated block shows only by the blocks that
+    contradict it. If these are damaged too, the report must warn."""
+    named = {found[each.path][0] for each in report.findings if each.path in found}
+    for path, (number, content) in found.items():
+        file = wreck.old.model.files.get(number)
+        if content and not path.startswith("/lost+found") and not (file and file.data & wreck.damaged.keys()):
+            is_outdated = any(map(wreck.is_outdated, file.needs | file.index if file else wreck.damaged))
+            is_excused = is_outdated and len(wreck.damaged) > 1 and (number in named or report.unnamed)
+            assert is_excused or not wreck.old.foreign_blocks(path, content), f"GFS-144 {path} of inode {number}"
+
+
+def judge_report(wreck: Wreck, found: dict[str, tuple[int, bytes | None]], report: fsck.Report) -> None:
+    """A lost write that has neither allocated nor freed a block contradicts nothing, like damaged data."""
+    contents_of, named = dict(found.values()), {finding.path for finding in report.findings}
+    numbers = {found[path][0] for path in named & found.keys()} | {f.block for f in report.findings if f.path}
+    for number, file in wreck.old.model.files.items():
+        if contents_of.get(number) != file.content and not file.data & wreck.damaged.keys():
+            hit = [at for at in file.needs if wreck.damaged.get(at, "bit") != "bit"]
+            is_same = [wreck.is_outdated(at) and owned(wreck.image, at) == owned(wreck.old.image, at) for at in hit]
+            is_told = report.unnamed or number in numbers or named & set(file.paths)
+            assert is_told or (hit and all(is_same)), f"GFS-145 {file.paths} of inode {number}"
 
 
 def use(m: Mounted) -> dict[str, tuple[int, bytes | None]]:
@@ -218,6 +265,8 @@ def hunt(old: Aged, seed: int) -> None:
     for _ in range(rng.choice([1, 1, 2, 3, 8])):
         if is_mutated:
             wreck.mutate(wreck.target())
+        elif old.overwritten and rng.random() < 0.7:
+            wreck.hit_image()
         else:
             wreck.damage(rng.choice(KINDS), wreck.target())
     try:
@@ -230,7 +279,8 @@ def hunt(old: Aged, seed: int) -> None:
             m.disk.bad.clear()  # These are free blocks, or there would be a finding.
             found = use(m)
             if not is_mutated and not (old.has_crashed and old.journals & wreck.damaged.keys()):
-                judge(wreck, found, report)
+                for checker in (judge_owners, judge_report, judge):
+                    checker(wreck, found, report)
     except Exception as error:
         error.add_note(
             f"damage {seed}: {dict(sorted(wreck.damaged.items(), key=lambda each: each[1] == 'zeros')[:12])}"
@@ -238,8 +288,14 @@ def hunt(old: Aged, seed: int) -> None:
         raise
 
 
+def disk_of(seed: int) -> Aged:
+    if seed % 20 == 19:
+        return stored(STORED[seed // 20 % len(STORED)], seed)
+    return aged(seed, has_guests=seed % 3 != 1)
+
+
 def run(seed: int, wrecks: int = 10) -> None:
-    old = aged(seed)
+    old = disk_of(seed)
     for index in range(wrecks):
         hunt(old, seed * 1000 + index)
 

@@ -60,8 +60,11 @@ def _print_finding(finding: "Finding") -> None:
 
 def _outcome(report: "Report", *, repair: bool) -> str:
     saved = f"keeps {report.inodes} inodes, of which {report.lost_and_found} get a name in lost+found"
-    lost = f"{report.losses} findings are losses" if report.losses else "no loss is known"
-    return f"{'The' if repair else 'A'} repair {saved}; {lost}." + " Copy the LUN, then add --repair." * (not repair)
+    lost = f"; {report.losses} findings are losses" * bool(report.losses)
+    others = "Files that the findings cannot name may be affected." if report.unnamed else "The data is not checked."
+    return f"{'The' if repair else 'A'} repair {saved}{lost}. {others}" + " Copy the LUN, then add --repair." * (
+        not repair
+    )
 
 
 @click.command()

@@ -215,7 +215,7 @@ class Inode(ExtentOwner):
                 leaf_count=size // fmt.BLOCK,
             )
         elif not flags & fmt.STUFFED and mode & S_IFMT == S_IFREG:
-            extents = ExtentTree(self.number, self.glock)
+            extents = ExtentTree(self.number, self.glock, values[0])
             extents.take(payload, height, items, blocks)
         self.generation = generation
         if self.mode and (self.uid != values[2] or self.gid != values[3]):

@@ -22,12 +22,13 @@ class ExtentMap:
 
     __slots__ = ("_blocks", "_loads_beside", "glock", "inode", "root")
 
-    def __init__(self, inode: int, glock: Glock) -> None:
+    def __init__(self, inode: int, glock: Glock, formal: int = 0) -> None:
         self._blocks = 0  # the size of the filesystem, if nodes may have to be read
         self._loads_beside = False
         self.inode = inode
         self.glock = glock
-        self.root = ExtentNode(inode, glock, inode, 0, is_loaded=True)  # It is journaled only as a part of the dinode.
+        # The root is journaled only as a part of the dinode.
+        self.root = ExtentNode(inode, glock, inode, 0, is_loaded=True, formal=formal)
 
     @property
     def height(self) -> int:

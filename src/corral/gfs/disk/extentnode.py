@@ -30,15 +30,17 @@ Extent = tuple[int, int, int]  # logical, physical, count
 
 class ExtentNode(Meta):
     """A node whose items begin at the blocks `starts` of the file. A leaf (level 0) has their `places` on the device
-    and their `sizes`, each a count with the flags above its 32 bits. Any other node has `children`."""
+    and their `sizes`, each a count with the flags above its 32 bits. Any other node has `children`. `inode` is the
+    block of its owner, which a later file may reuse, and `formal` the formal number of that owner."""
 
-    __slots__ = ("children", "inode", "is_loaded", "level", "places", "sizes", "starts")
+    __slots__ = ("children", "formal", "inode", "is_loaded", "level", "places", "sizes", "starts")
 
     kind = fmt.EXTENT_NODE
 
-    def __init__(self, number: int, glock: Glock, inode: int, level: int, *, is_loaded: bool) -> None:
+    def __init__(self, number: int, glock: Glock, inode: int, level: int, *, is_loaded: bool, formal: int = 0) -> None:
         super().__init__(number, glock)
         self.inode = inode
+        self.formal = formal
         self.level = level
         self.is_loaded = is_loaded
         self.starts: array[int] = array("Q")
@@ -48,7 +50,7 @@ class ExtentNode(Meta):
 
     def _related(self, number: int, level: int, is_loaded: bool) -> "ExtentNode":
         """Returns another node of the same tree."""
-        return ExtentNode(number, self.glock, self.inode, level, is_loaded=is_loaded)
+        return ExtentNode(number, self.glock, self.inode, level, is_loaded=is_loaded, formal=self.formal)
 
     # --- bytes -------------------------------------------------------------------------------------------------------
 
@@ -58,9 +60,11 @@ class ExtentNode(Meta):
         if self.is_loaded:
             return
         generation = fmt.check(block, self.kind, self.number)
-        level, count, inode = fmt.NODE_HEAD.unpack_from(block, fmt.HEADER_SIZE)
+        level, count, inode, formal = fmt.NODE_HEAD.unpack_from(block, fmt.HEADER_SIZE)
         if level != self.level or not 0 < count <= fmt.NODE_ITEMS or inode != self.inode:
             raise BlockDamaged(self.number, f"is not a level {self.level} extent node of inode {self.inode}")
+        if formal and formal != self.formal:  # Versions up to 0.3.0 write 0.
+            raise BlockDamaged(self.number, f"is an extent node of another file that had inode {self.inode}")
         self.parse_items(block, fmt.NODE_AT, count, blocks)
         self.generation = generation
 
@@ -94,7 +98,7 @@ class ExtentNode(Meta):
 
     def pack(self) -> bytearray:
         block = bytearray(fmt.BLOCK)
-        fmt.NODE_HEAD.pack_into(block, fmt.HEADER_SIZE, self.level, self.count, self.inode)
+        fmt.NODE_HEAD.pack_into(block, fmt.HEADER_SIZE, self.level, self.count, self.inode, self.formal)
         self.pack_items(block, fmt.NODE_AT)
         return block
 

@@ -287,7 +287,13 @@ XATTR_BLOCKS_MAX: Final = 32
 EXTENT: Final = StructLayout("extent", ("logical", "Q"), ("physical", "Q"), ("count", "I"), ("flags", "I"))
 INDEX: Final = StructLayout("index entry", ("logical", "Q"), ("child", "Q"), ("reserved", "8x"))
 NODE_HEAD: Final = StructLayout(
-    "extent node", ("level", "H"), ("items", "H"), ("reserved", "4x"), ("inode", "Q"), ("reserved", "16x")
+    "extent node",
+    ("level", "H"),
+    ("items", "H"),
+    ("reserved", "4x"),
+    ("inode", "Q"),
+    ("formal", "Q"),
+    ("reserved", "8x"),
 )
 NODE_AT: Final = 64
 ROOT_ITEMS: Final = PAYLOAD // EXTENT.size  # 160

@@ -28,6 +28,7 @@ class LogHeader:
         self.sequence, self.flags, _, self.position, tail, tail_sequence = values[:6]
         self.length, self.descriptors, self.revoke_blocks, self.tags, self.revokes = values[6:11]
         self.tail: tuple[int, int] = (tail, tail_sequence)
+        self.wall_ns: int = values[11]
         self.writer = Writer.read(block)
 
     def plausible(self, blocks: int) -> bool:
@@ -115,7 +116,7 @@ async def scan(device: Device, ring: Ring, slot: int, uuid: bytes) -> JournalSta
     headers = await read_headers(device, ring, slot, uuid, unreadable)
     try:
         for header in headers[:2]:
-            if await _read_commit(device, ring, header) is not None:
+            if await read_commit(device, ring, header) is not None:
                 state = JournalState(header, headers[0].sequence + 1, ring.blocks)
                 if unreadable:
                     await _confirm_head(device, ring, state)
@@ -155,7 +156,7 @@ def _header(block: bytearray, ring: Ring, position: int, slot: int, uuid: bytes)
     return header if header.plausible(ring.blocks) else None
 
 
-async def _read_commit(
+async def read_commit(
     device: Device, ring: Ring, header: LogHeader
 ) -> tuple[list[tuple[int, bytes]], list[int]] | None:
     """The images and revokes of a complete commit; None if any part of it is missing, torn or stale."""
@@ -211,7 +212,7 @@ async def _collect(device: Device, ring: Ring, slot: int, uuid: bytes, state: Jo
         header = _header(block, ring, position, slot, uuid)
         commit = None
         if header is not None and header.sequence == sequence:
-            commit = await _read_commit(device, ring, header)
+            commit = await read_commit(device, ring, header)
         if header is None or commit is None:
             raise JournalDamaged(
                 f"journal {slot}: commit {sequence} at position {position} is damaged; run fsck, which uses the others"

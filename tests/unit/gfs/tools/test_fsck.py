@@ -330,14 +330,14 @@ def test_two_files_with_the_same_blocks_are_named_and_divided(m: Mounted) -> Non
         block[32:40] = formal
 
     rewrite(m, small, steal)
-    assert {finding.path for finding in m.check().findings if finding.code == "double"} in (
-        {"/big", "/d/f7"},
-        {"/d/again", "/d/f7"},
-    )
+    first, second = (f"/lost+found/#{number}" for number in (big, small))  # Nothing shows whose data it is.
+    findings = m.check().findings
+    assert {each.path for each in findings if each.code == "double"} == {first, second}
+    assert {each.path for each in findings if each.code == "doubtful"} == {first, second, "/big", "/d/again", "/d/f7"}
     repaired(m)
     m.mount()
-    m.write("d/f7", b"x" * 300_000)
-    assert m.read("big") == b"b" * 300_000
+    m.write(second, b"x" * 300_000)
+    assert m.read(first) == b"b" * 300_000
 
 
 def test_wrong_totals(m: Mounted) -> None:

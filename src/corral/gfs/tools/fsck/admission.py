@@ -9,7 +9,7 @@ from typing import Any, Final, final
 
 from corral.gfs.cache.inode import S_IFDIR, S_IFMT
 from corral.gfs.disk import format as fmt
-from corral.gfs.disk.extentnode import NUMBER, SHARE, Extent
+from corral.gfs.disk.extentnode import NUMBER
 from corral.gfs.disk.format import DINODE_STATE, FREE, UNLINKED, USED, BlockDamaged
 from corral.gfs.tools.fsck.claims import Claims, Range, divide, merged
 from corral.gfs.tools.fsck.conflicts import claimants
@@ -19,14 +19,6 @@ from corral.gfs.tools.fsck.survey import Survey
 
 VOUCHED: Final = DINODE_STATE
 DOUBTFUL: Final = USED
-
-
-def taken_pieces(survey: Survey, extent: Extent) -> list[Range]:
-    """Returns the blocks of an extent that already have another owner. A shared extent may overlap other shared
-    ones."""
-    number, count = extent[1] & NUMBER, extent[2]
-    pieces = survey.claims.divide(number, count) + ([] if extent[1] & SHARE else survey.shared.divide(number, count))
-    return merged([(first, end) for first, end, is_claimed in pieces if is_claimed])
 
 
 @final
@@ -60,12 +52,13 @@ class Admission:
             try:
                 block = await survey.blocks.read(number, fmt.DINODE)
                 head, is_marked = fmt.DINODE_HEAD.read(block, fmt.HEADER_SIZE), bool(fmt.fsid_of(block))
-                trust = self._judge(head, await self._groups.state(number), is_marked=is_marked)
+                trust = await self._judge(number, head, is_marked=is_marked)
                 items = (await survey.reader.parts(number)).tree.items if trust == DOUBTFUL else []
             except BlockDamaged:
                 continue
+            family = head["family"], head["family_formal"]
             pieces = [
-                piece for item in items for each in taken_pieces(survey, item) for piece in divide(*each, removed)
+                piece for item in items for each in survey.taken(item, family) for piece in divide(*each, removed)
             ]
             taken = [(first, end) for first, end, is_removed in pieces if not is_removed]
             if trust != FREE and not taken:
@@ -86,14 +79,14 @@ class Admission:
                 ranges += [(at & NUMBER, (at & NUMBER) + count) for _, at, count in parts.tree.items]
         return merged(ranges)
 
-    def _judge(self, head: dict[str, Any], recorded: int | None, *, is_marked: bool) -> int:
-        are_trusted = self._groups.are_trusted
+    async def _judge(self, number: int, head: dict[str, Any], *, is_marked: bool) -> int:
+        recorded, is_trusted = await self._groups.state(number), self._groups.trusts(number)
         if head["flags"] & fmt.SYSTEM:
             return FREE
         if recorded in (DINODE_STATE, UNLINKED):
-            return VOUCHED if head["nlink"] or (are_trusted and recorded == DINODE_STATE) else FREE
+            return VOUCHED if head["nlink"] or (is_trusted and recorded == DINODE_STATE) else FREE
         is_former = not is_marked and head["btime_ns"] < self._survey.superblock.created_ns
-        return FREE if are_trusted or is_former or not head["nlink"] else DOUBTFUL
+        return FREE if is_trusted or is_former or not head["nlink"] else DOUBTFUL
 
     def _admit(self, number: int, head: dict[str, Any], trust: int) -> None:
         self.add(number, trust)

@@ -1,7 +1,8 @@
 """Links the inodes that the scan has found into the tree: under their own names where these have survived, otherwise in
 lost+found. Directories come first, because they have the names of the others.
 
-  GFS-106  A file whose dinode, lowest extent nodes and data are intact comes back, under its name if that is intact.
+  GFS-106  A file whose dinode, lowest extent nodes and data are intact comes back, under its name if that is intact
+           and GFS-144 allows it.
 """
 
 from contextlib import suppress
@@ -12,18 +13,17 @@ from corral.gfs.disk import format as fmt
 from corral.gfs.disk.directory import Leaf
 from corral.gfs.disk.format import BLOCK, CLUSTER, DINODE_STATE, FREE, UNLINKED, BlockDamaged
 from corral.gfs.locking.glock import INODE, Glock
-from corral.gfs.tools.fsck.admission import DOUBTFUL, VOUCHED, Admission, taken_pieces
-from corral.gfs.tools.fsck.blocks import number_of, owner_of
+from corral.gfs.tools.fsck.admission import DOUBTFUL, VOUCHED, Admission
+from corral.gfs.tools.fsck.blocks import number_of
 from corral.gfs.tools.fsck.extents import FoundExtents
 from corral.gfs.tools.fsck.groups import Groups
+from corral.gfs.tools.fsck.history import History
+from corral.gfs.tools.fsck.lostfound import SET_ID, disarm
 from corral.gfs.tools.fsck.names import DIRECTORY, REGULAR, Name, directory_fields
-from corral.gfs.tools.fsck.replay import Journals
 from corral.gfs.tools.fsck.scan import Found
-from corral.gfs.tools.fsck.survey import Missing, Survey
+from corral.gfs.tools.fsck.survey import NO_FAMILY, Missing, Survey
 from corral.gfs.tools.fsck.walk import Parent, Walk
 from corral.gfs.tools.mkfs import ROOT_MODE
-
-SET_ID: Final = 0o6000
 
 
 class FoundName(NamedTuple):
@@ -47,7 +47,11 @@ async def enter_unlinked(survey: Survey, groups: Groups, walk: Walk) -> None:
             if survey.is_unclaimed(number):
                 parts = await survey.reader.parts(number)
                 is_sound = not parts.is_torn and parts.attributes_lost is None and not parts.entries
-                if is_sound and not parts.inode.nlink and not any(taken_pieces(survey, i) for i in parts.tree.items):
+                if (
+                    is_sound
+                    and not parts.inode.nlink
+                    and not any(survey.taken(i, parts.family) for i in parts.tree.items)
+                ):
                     await walk.enter_parts(parts, UNLINKED)
 
 
@@ -57,16 +61,16 @@ class Adoption:
     root directory is lost, the new one gets the formal number `root_formal`."""
 
     def __init__(
-        self, survey: Survey, groups: Groups, walk: Walk, journals: Journals, found: Found, root_formal: int
+        self, survey: Survey, groups: Groups, walk: Walk, history: History, found: Found, root_formal: int
     ) -> None:
         self._survey: Final = survey
         self._groups: Final = groups
         self._walk: Final = walk
-        self._journals: Final = journals
+        self._history: Final = history
         self._found: Final = found
         self._root_formal: Final = root_formal
         self._admission: Final = Admission(survey, groups)
-        self._extents: Final = FoundExtents(survey, groups, journals, found)
+        self._extents: Final = FoundExtents(survey, groups, history, found)
         self._files: Final[list[Missing]] = []  # These are restored when all sound files have claimed their blocks.
         self._outdated: Final[set[int]] = (
             set()
@@ -88,7 +92,7 @@ class Adoption:
         await self._nameless_losses()
         for number in self._found.dinodes:
             if self._admission.trust(number) == DOUBTFUL and self._survey.is_entered(number):
-                await self._disarm(number, only_unmarked=True)
+                await disarm(self._survey.blocks, number, only_unmarked=True)
 
     # --- directories -------------------------------------------------------------------------------------------------
 
@@ -143,10 +147,10 @@ class Adoption:
 
     async def _old_dinode(self, entry: Name) -> bytes | None:
         """Returns the newest image of the dinode of an entry in any journal, unless it shows a removed file."""
-        images = await self._journals.old(fmt.DINODE, entry.number)
-        image = next((each for each in images if owner_of(each) == entry.formal), None)
-        if image is None:
+        newest = self._history.newest(fmt.DINODE, entry.number, entry.formal)
+        if not newest:
             return None
+        image = await self._history.read(newest[entry.number])
         head = fmt.DINODE_HEAD.read(image, fmt.HEADER_SIZE)
         return image if head["nlink"] and head["mode"] >> 12 == entry.type and not head["flags"] & fmt.SYSTEM else None
 
@@ -155,7 +159,7 @@ class Adoption:
         trusted bitmap shows that the file was removed."""
         if not self._survey.is_unclaimed(number) or self._admission.has(number):
             return False
-        return not self._groups.are_trusted or await self._groups.state(number) == DINODE_STATE
+        return not self._groups.trusts(number) or await self._groups.state(number) == DINODE_STATE
 
     async def _restore_directory(self, missing: Missing) -> None:
         survey, walk, entry = self._survey, self._walk, missing.entry
@@ -204,7 +208,7 @@ class Adoption:
             with suppress(BlockDamaged):
                 leaves.append((bytes(await survey.blocks.read(number, fmt.LEAF, directory)), False))
         if directory in self._walk.assembled or directory in self._outdated:
-            leaves += [(image, True) for image in await self._journals.old(fmt.LEAF, directory)]
+            leaves += [(await self._history.read(image), True) for image in self._history.images(fmt.LEAF, directory)]
         entries: list[FoundName] = []
         for block, is_old in leaves:
             leaf = Leaf(number_of(block), Glock(INODE, directory), directory, 0)
@@ -293,23 +297,16 @@ class Adoption:
                 inode = await survey.reader.inode(number)
                 await walk.enter(inode, self._admission.has)
             except BlockDamaged as error:
-                survey.findings.add("inode", number, f"inode {number} has no name, and cannot be read: {error}")
+                survey.incomplete.add(number)
+                survey.findings.add_unnamed("inode", number, f"inode {number} has no name, and cannot be read: {error}")
                 self._admission.add(number, FREE)
                 self._reported.add(number)
                 return False
             formal, mode, flags = inode.formal, inode.mode, inode.flags
         self.orphans.extend(Name(b"#%d" % number, formal, number, mode >> 12 & 15).pack())
         if mode & SET_ID or flags & fmt.CAPABLE:
-            await self._disarm(number, only_unmarked=False)
+            await disarm(self._survey.blocks, number, only_unmarked=False)
         return True
-
-    async def _disarm(self, number: int, *, only_unmarked: bool) -> None:
-        """Removes the privileges of a file that may have been removed or forged."""
-        blocks = self._survey.blocks
-        block = await blocks.read(number, fmt.DINODE)
-        head = fmt.DINODE_HEAD.read(block, fmt.HEADER_SIZE)
-        if head["mode"] >> 12 != DIRECTORY and not (only_unmarked and fmt.fsid_of(block)):
-            await blocks.edit(number, {"mode": head["mode"] & ~SET_ID, "flags": head["flags"] & ~fmt.CAPABLE})
 
     async def _orphan_files(self, trust: int) -> None:
         admission = self._admission
@@ -330,7 +327,7 @@ class Adoption:
             return
         if survey.is_entered(number) and await self._is_restored(entry):
             await walk.visit(Parent(missing.directory, 0), bytearray(entry.pack()))
-        elif await self._is_vacant(number) and await self._restore(entry, missing.error):
+        elif await self._is_vacant(number) and await self._restore(entry, entry.formal, missing.error):
             await walk.keep(missing.directory, entry, entry.type)
         else:
             await self._give_up(missing)
@@ -340,29 +337,40 @@ class Adoption:
         head = await self._survey.blocks.head(entry.number)
         return bool(head["formal"] == entry.formal and head["mode"] >> 12 == entry.type)
 
-    async def _restore(self, entry: Name, error: BlockDamaged) -> bool:
-        """Enters a file whose dinode is lost, from its extent nodes or from an old image."""
-        survey, number = self._survey, entry.number
+    async def _restore(self, entry: Name, formal: int, error: BlockDamaged) -> bool:
+        """Enters a file whose dinode is lost, from an old image or from its extent nodes. `formal` is the number that
+        it had, or 0."""
+        survey, history, number = self._survey, self._history, entry.number
         image = await self._old_dinode(entry)
-        extents = await self._extents.of_lost(number) if entry.type == REGULAR else []
-        if extents:
-            fields = {"formal": entry.formal, "mode": S_IFREG | 0o600, "flags": 0, "size": 0}
-            if image is not None:
-                old = fmt.DINODE_HEAD.read(image, fmt.HEADER_SIZE)
-                fields |= {name: old[name] for name in ("uid", "gid", "size")} | {"mode": old["mode"] & ~0o6077}
-            fields["size"] = self._extents.size_of(extents, fields["size"])
-            survey.blocks.propose(number, survey.blocks.new_dinode(number, fields))
-            survey.rebuilt[number] = (
-                f"it is rebuilt from its extent nodes; check its content, size, owner and permissions: {error}"
-            )
-            await self._walk.enter_parts(await survey.reader.parts(number))
-            self._extents.give(number, extents, (0, 0))
+        is_last = image is not None and history.is_last(history.newest(fmt.DINODE, number, entry.formal)[number])
+        if not is_last and entry.type == REGULAR and await self._rebuild(entry, formal, image, error):
             return True
         if not await self._propose(number, image):
             return False
         parts = await survey.reader.parts(number)
-        self._extents.clip(parts)
+        await self._extents.clip(parts)
+        if not is_last or parts.is_torn:
+            survey.guess(number, parts.tree.items)
         await self._walk.enter_parts(parts)
+        return True
+
+    async def _rebuild(self, entry: Name, formal: int, image: bytes | None, error: BlockDamaged) -> bool:
+        survey, number, family = self._survey, entry.number, NO_FAMILY
+        fields = {"formal": entry.formal, "mode": S_IFREG | 0o600, "flags": 0, "size": 0}
+        if image is not None:
+            old = fmt.DINODE_HEAD.read(image, fmt.HEADER_SIZE)
+            fields |= {name: old[name] for name in ("uid", "gid", "size")} | {"mode": old["mode"] & ~0o6077}
+            family = old["family"], old["family_formal"]
+        extents = await self._extents.of_lost(number, formal, family)
+        if not extents:
+            return False
+        fields["size"] = self._extents.size_of(extents, fields["size"])
+        survey.blocks.propose(number, survey.blocks.new_dinode(number, fields))
+        survey.rebuilt[number] = (
+            f"it is rebuilt from its extent nodes; check its content, size, owner and permissions: {error}"
+        )
+        await self._walk.enter_parts(await survey.reader.parts(number))
+        self._extents.give(number, extents, NO_FAMILY)
         return True
 
     async def _give_up(self, missing: Missing) -> None:
@@ -373,6 +381,8 @@ class Adoption:
         if missing.is_found and (is_removed or not survey.is_unclaimed(entry.number)):
             return
         self._reported.add(entry.number)
+        if entry.type != DIRECTORY:
+            survey.incomplete.add(entry.number)
         what = "directory" if entry.type == DIRECTORY else "file"
         message = f"this {what} is lost{', or had been removed' * is_removed}: {missing.error}"
         survey.findings.add("inode", entry.number, message, missing.directory, entry.name)
@@ -381,7 +391,7 @@ class Adoption:
         """Restores or reports the files that have lost both their dinodes and their names."""
         survey, groups = self._survey, self._groups
         numbers = set(self._found.nodes)
-        for index in groups.differing() if groups.are_trusted else ():
+        for index in sorted(set(groups.differing()) - groups.doubted):
             numbers.update(filter(survey.is_unclaimed, await groups.recorded_dinodes(index)))
         for number in sorted(numbers - self._reported):
             if await groups.state(number) not in (None, DINODE_STATE) or not await self._is_vacant(number):
@@ -391,7 +401,8 @@ class Adoption:
                 if (await survey.blocks.head(number))["flags"] & fmt.SYSTEM:
                     continue
             entry = Name(b"#%d" % number, survey.new_formal(), number, REGULAR)
-            if await self._restore(entry, error):
+            if await self._restore(entry, 0, error):
                 self.orphans.extend(entry.pack())
-            elif groups.are_trusted and number not in survey.system_places:
-                survey.findings.add("inode", number, f"inode {number} is lost, and so is its name")
+            elif groups.trusts(number) and number not in survey.system_places:
+                survey.incomplete.add(number)
+                survey.findings.add_unnamed("inode", number, f"inode {number} is lost, and so is its name")

@@ -50,6 +50,18 @@ def owner_of(block: bytes) -> int:
     return 0 if at is None else int(_WORD.unpack_from(block, at)[0])
 
 
+def formal_of(block: bytes) -> int:
+    """Returns the formal number in a dinode or an extent node. It is 0 in other blocks, and in the extent nodes of
+    versions up to 0.3.0."""
+    if kind_of(block) == fmt.EXTENT_NODE:
+        return int(fmt.NODE_HEAD.unpack_from(block, fmt.HEADER_SIZE)[3])
+    return owner_of(block) if kind_of(block) == fmt.DINODE else 0
+
+
+def changed_at(dinode: bytes) -> int:
+    return int(fmt.DINODE_HEAD.read(dinode, fmt.HEADER_SIZE)["ctime_ns"])
+
+
 @cache
 def _flips() -> dict[int, int]:
     """Returns a table that maps a difference between two checksums to the one flipped bit that causes it."""
@@ -238,8 +250,6 @@ def _is_newer(image: bytes, placed: bytes) -> bool:
     if kind_of(image) != kind_of(placed):
         return False
     if owner_of(image) == owner_of(placed):
-        return generation_of(image) > generation_of(placed)
-    if kind_of(image) != fmt.DINODE:
-        return False
-    changed = [fmt.DINODE_HEAD.read(each, fmt.HEADER_SIZE)["ctime_ns"] for each in (image, placed)]
-    return bool(changed[0] > changed[1])
+        is_same = formal_of(image) == formal_of(placed) or not (formal_of(image) and formal_of(placed))
+        return is_same and generation_of(image) > generation_of(placed)
+    return kind_of(image) == fmt.DINODE and changed_at(image) > changed_at(placed)

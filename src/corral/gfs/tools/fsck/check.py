@@ -1,6 +1,8 @@
 """Runs the stages of fsck for a check, a repair, or the undo of a repair. No node may have the device mounted.
 
 GFS-104  Every loss is reported before the repair writes anything but its mark.
+GFS-145  Each file that damage of the metadata has changed is named, or the report says that files which it cannot name
+         may be affected.
 """
 
 from collections.abc import Awaitable, Callable
@@ -122,7 +124,7 @@ class _Run:
             findings.add("unrepairable", 0, f"nothing is repaired, because {error}")
         repair.report.cluster = cluster_in(await self.device.read(0, HEAD[0]), located.superblock.uuid)
         if located.is_overwritten or repair.is_overwritten:
-            findings.add("overwritten", 0, OVERWRITTEN)
+            findings.add_unnamed("overwritten", 0, OVERWRITTEN)
         if located.is_overwritten:
             await self._relabel(repair)
         return repair
@@ -145,6 +147,7 @@ class _Run:
             finding = Finding(code, noted.block, noted.message, is_repaired, path_of(noted, places), noted.lost)
             report.found += 1
             report.losses += code in ("inode", "lost data")
+            report.unnamed |= noted.is_unnamed
             (self._told or report.findings.append)(finding)
         report.left = 0 if is_repaired else report.found
         if not is_repaired:

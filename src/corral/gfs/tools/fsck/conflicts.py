@@ -14,7 +14,7 @@ from corral.gfs.disk.extentnode import MARK, NUMBER, SHARE, Extent
 from corral.gfs.disk.format import BLOCK, USED, BlockDamaged
 from corral.gfs.tools.fsck.claims import Claims, Range, divide, merged, overlaps
 from corral.gfs.tools.fsck.families import Families
-from corral.gfs.tools.fsck.parts import Parts
+from corral.gfs.tools.fsck.parts import Parts, range_of
 from corral.gfs.tools.fsck.space import Space, ring_over
 from corral.gfs.tools.fsck.survey import Survey
 from corral.gfs.tools.fsck.system import System, ranges_of
@@ -22,10 +22,6 @@ from corral.gfs.tools.fsck.system import System, ranges_of
 COPY_MAX: Final = 1 << 18  # blocks: 1 GiB. Each copy passes through the overlay and the undo file.
 SMALL: Final = 16  # A copy of so many blocks may take them from a journal.
 STEP: Final = 256  # blocks that are copied at a time
-
-
-def _range(extent: Extent) -> Range:
-    return extent[1] & NUMBER, (extent[1] & NUMBER) + extent[2]
 
 
 async def claimants(survey: Survey, ranges: list[Range]) -> AsyncIterator[tuple[Parts, list[Extent]]]:
@@ -37,7 +33,7 @@ async def claimants(survey: Survey, ranges: list[Range]) -> AsyncIterator[tuple[
             done += 1
             parts = await survey.reader.parts(number)
             parts.tree.items = survey.files.get(number, parts.tree.items)
-            extents = [extent for extent in parts.tree.items if overlaps(*_range(extent), ranges)]
+            extents = [extent for extent in parts.tree.items if overlaps(*range_of(extent), ranges)]
             if extents or any(overlaps(each, each + 1, ranges) for each in (number, *parts.meta)):
                 yield parts, extents
 
@@ -70,7 +66,7 @@ class Conflicts:
         copies = 0
         async for parts, extents in claimants(survey, self._contested):
             metadata.update(parts.meta, [parts.inode.number])
-            pieces = [piece for extent in extents for piece in divide(*_range(extent), self._contested)]
+            pieces = [piece for extent in extents for piece in divide(*range_of(extent), self._contested)]
             copies += sum(end - first for first, end, is_contested in pieces if is_contested)
             files += [parts] * bool(extents)
         self._metadata = merged([(at, at + 1) for at in metadata if overlaps(at, at + 1, self._contested)])
@@ -83,7 +79,7 @@ class Conflicts:
             inode = parts.inode
             survey.files[inode.number] = parts.tree.items
             survey.members.pop(inode.number, None)
-            survey.note_family(inode.number, (inode.family, inode.family_formal), parts.tree.items)
+            survey.note_family(inode.number, parts.family, parts.tree.items)
         self._families.unite([parts.inode.number for parts in files])
 
     def _cut_rings(self) -> None:
@@ -105,7 +101,7 @@ class Conflicts:
                 extents.append(extent)
                 continue
             start = physical & NUMBER
-            for first, end, is_contested in divide(*_range(extent), self._contested):
+            for first, end, is_contested in divide(*range_of(extent), self._contested):
                 piece = logical + first - start, physical + first - start, end - first
                 extents += await self._piece(parts, piece) if is_contested else [piece]
                 doubled += [(piece[0], piece[0] + piece[2])] * is_contested
@@ -120,7 +116,7 @@ class Conflicts:
         logical, physical, _ = extent
         start, is_written = physical & NUMBER, not physical & MARK
         out: list[Extent] = []
-        for begin, stop, is_metadata in divide(*_range(extent), self._metadata):
+        for begin, stop, is_metadata in divide(*range_of(extent), self._metadata):
             pieces = [(begin, stop, True)] if is_metadata else self._kept.divide(begin, stop - begin)
             for first, end, is_taken in pieces:
                 at, count = logical + first - start, end - first

@@ -2,7 +2,7 @@
 
 The leaves of one tree cover ranges of the file that do not overlap. A leaf that was freed long ago may look as good as
 one in use, so the leaves are taken in the order of the evidence for them, until the file has as many blocks as its
-dinode counts.
+dinode counts. A node with the formal number of another file is never taken.
 """
 
 from contextlib import suppress
@@ -12,24 +12,28 @@ from corral.gfs.disk import format as fmt
 from corral.gfs.disk.extentnode import END, MARK, NUMBER, Extent, ExtentNode
 from corral.gfs.disk.format import BLOCK, FREE, BlockDamaged
 from corral.gfs.locking.glock import INODE, Glock
-from corral.gfs.tools.fsck.admission import taken_pieces
-from corral.gfs.tools.fsck.blocks import number_of
+from corral.gfs.tools.fsck.blocks import formal_of, number_of
 from corral.gfs.tools.fsck.claims import Range, divide, merged, overlaps
 from corral.gfs.tools.fsck.groups import Groups
-from corral.gfs.tools.fsck.parts import Gap, Parts, items_of
-from corral.gfs.tools.fsck.replay import Journals
+from corral.gfs.tools.fsck.history import History
+from corral.gfs.tools.fsck.parts import Gap, Parts, items_of, range_of
 from corral.gfs.tools.fsck.scan import Found
 from corral.gfs.tools.fsck.survey import Survey
+
+UNMARKED: Final = "it is rebuilt from extent nodes of an earlier version of corral, which do not identify their file"
 
 
 class Candidate(NamedTuple):
     """A leaf of an extent tree that the scan has found. `is_sure` is set if it has the fsid and its block is not
-    recorded as free. Its file then keeps its blocks even if another, outdated file claims them too."""
+    recorded as free. Its file then keeps its blocks even if another, outdated file claims them too. `formal` is
+    0 if its file is not known. `is_current` is set if a trusted bitmap or the journals show that it is in use."""
 
     number: int
     items: list[Extent]
     is_sure: bool
     is_free: bool
+    formal: int
+    is_current: bool
 
     @property
     def span(self) -> Range:
@@ -38,58 +42,77 @@ class Candidate(NamedTuple):
 
 def _node(block: bytes, owner: int, end: int) -> ExtentNode:
     level = fmt.NODE_HEAD.unpack_from(block, fmt.HEADER_SIZE)[0]
-    node = ExtentNode(number_of(block), Glock(INODE, owner), owner, level, is_loaded=False)
+    node = ExtentNode(number_of(block), Glock(INODE, owner), owner, level, is_loaded=False, formal=formal_of(block))
     node.load(bytearray(block), end)
     return node
 
 
 @final
 class FoundExtents:
-    def __init__(self, survey: Survey, groups: Groups, journals: Journals, found: Found) -> None:
+    def __init__(self, survey: Survey, groups: Groups, history: History, found: Found) -> None:
         self._survey: Final = survey
         self._groups: Final = groups
-        self._journals: Final = journals
+        self._history: Final = history
         self._found: Final = found
 
-    async def _candidates(self, owner: int) -> tuple[list[Candidate], int]:
-        """Returns the found leaves of a file, the likeliest first, and the number of its other found nodes."""
-        blocks = self._survey.blocks
+    async def _candidates(self, owner: int, formal: int) -> tuple[list[Candidate], int]:
+        """Returns the found leaves of a file, the likeliest first, and the number of its other found nodes. With the
+        formal number 0, it returns the leaves of all files that had this dinode."""
+        blocks, groups = self._survey.blocks, self._groups
         named: set[int] = set()
-        for image in await self._journals.old(fmt.EXTENT_NODE, owner):
+        for image in self._history.images(fmt.EXTENT_NODE, owner):
             with suppress(BlockDamaged):
-                named.update(child.number for child in _node(image, owner, blocks.end).children)
+                node = _node(await self._history.read(image), owner, blocks.end)
+                named.update(child.number for child in node.children)
         leaves: list[Candidate] = []
         inner = 0
         for number in self._found.nodes.pop(owner, ()):
             with suppress(BlockDamaged):
                 block = bytes(await blocks.read(number, fmt.EXTENT_NODE, owner))
-                node, is_free = _node(block, owner, blocks.end), await self._groups.state(number) == FREE
-                named.update(child.number for child in node.children)
-                inner += bool(node.level) and not is_free
-                if not node.level:
-                    leaves.append(Candidate(number, items_of(node), bool(fmt.fsid_of(block)) and not is_free, is_free))
-        return sorted(leaves, key=lambda leaf: (leaf.is_free, not leaf.is_sure, leaf.number not in named)), inner
+                node, is_free = _node(block, owner, blocks.end), await groups.state(number) == FREE
+                if not formal or node.formal in (0, formal):
+                    named.update(child.number for child in node.children)
+                    inner += bool(node.level) and not is_free
+                    if not node.level:
+                        is_sure = bool(fmt.fsid_of(block)) and not is_free
+                        is_current = groups.trusts(number) and not is_free
+                        leaves.append(Candidate(number, items_of(node), is_sure, is_free, node.formal, is_current))
+        leaves.sort(
+            key=lambda leaf: (
+                leaf.is_free,
+                not leaf.is_current,
+                not leaf.formal,
+                not leaf.is_sure,
+                leaf.number not in named,
+            )
+        )
+        return leaves, inner
 
-    def _usable(self, items: list[Extent], *, is_sure: bool) -> tuple[list[Extent], list[Range]]:
+    async def _usable(
+        self, items: list[Extent], family: tuple[int, int], *, is_sure: bool
+    ) -> tuple[list[Extent], list[Range]]:
         """Divides extents into those that the file may keep, and the ranges of the file whose blocks it cannot get."""
         kept: list[Extent] = []
         refused: list[Range] = []
-        for logical, physical, count in items:
+        for logical, physical, count in sorted(items, key=range_of):  # So each bitmap is read once.
             first = physical & NUMBER
             taken = [(first, first + count)]
             if self._survey.claims.covers(first, count):
-                taken = [] if is_sure else taken_pieces(self._survey, (logical, physical, count))
+                taken = []
+                if not is_sure:
+                    taken = self._survey.taken((logical, physical, count), family)
+                    taken = merged(taken + await self._groups.free_in(first, first + count))
             for begin, end, is_taken in divide(first, first + count, taken):
                 if is_taken:
                     refused.append((logical + begin - first, logical + end - first))
                 else:
                     kept.append((logical + begin - first, physical + begin - first, end - begin))
-        return kept, refused
+        return sorted(kept), refused
 
-    def clip(self, parts: Parts) -> None:
-        """Removes the blocks that other files own now from an old version of a file, and notes them as gaps."""
-        parts.tree.items, refused = self._usable(parts.tree.items, is_sure=False)
-        error = BlockDamaged(parts.inode.number, "is lost, and its old version has blocks of other files")
+    async def clip(self, parts: Parts) -> None:
+        """Removes the blocks that an old version of a file has given up since, and notes them as gaps."""
+        parts.tree.items, refused = await self._usable(parts.tree.items, parts.family, is_sure=False)
+        error = BlockDamaged(parts.inode.number, "is lost, and its old version has blocks that are no longer its own")
         parts.tree.gaps.extend(Gap(first, end, -1, error) for first, end in merged(refused))
 
     def give(self, number: int, extents: list[Extent], family: tuple[int, int]) -> None:
@@ -99,14 +122,24 @@ class FoundExtents:
         survey.files[number] = sorted(survey.files.get(number, []) + extents)
         survey.note_family(number, family, survey.files[number])
 
-    async def of_lost(self, number: int) -> list[Extent]:
-        """Returns the extents of a file whose dinode is lost."""
+    async def _take(self, number: int, leaf: Candidate, family: tuple[int, int]) -> tuple[list[Extent], list[Range]]:
+        """Divides the extents of a leaf as `_usable` does. A leaf without a formal number puts its file in doubt."""
+        kept, refused = await self._usable(leaf.items, family, is_sure=leaf.is_sure)
+        if kept and not leaf.formal:
+            self._survey.doubts[number] = UNMARKED
+        return kept, refused
+
+    async def of_lost(self, number: int, formal: int, family: tuple[int, int]) -> list[Extent]:
+        """Returns the extents of a file whose dinode is lost. `formal` is 0 if its name is lost too."""
         extents: list[Extent] = []
         spans: list[Range] = []
-        for leaf in (await self._candidates(number))[0] if number in self._found.nodes else ():
-            if not leaf.is_free and not overlaps(*leaf.span, spans):
+        for leaf in (await self._candidates(number, formal))[0] if number in self._found.nodes else ():
+            formal = formal or leaf.formal
+            if not leaf.is_free and leaf.formal in (0, formal) and not overlaps(*leaf.span, spans):
                 spans = merged([*spans, leaf.span])
-                extents += self._usable(leaf.items, is_sure=leaf.is_sure)[0]
+                kept = (await self._take(number, leaf, family))[0]
+                self._survey.guess(number, [] if leaf.is_current else kept)
+                extents += kept
         return extents
 
     @staticmethod
@@ -121,23 +154,30 @@ class FoundExtents:
 
     async def _complete(self, parts: Parts) -> None:
         findings, inode, tree = self._survey.findings, parts.inode, parts.tree
-        leaves, inner = await self._candidates(inode.number) if tree.gaps or tree.hides_leaves else ([], 0)
+        leaves, inner = (
+            await self._candidates(inode.number, inode.formal) if tree.gaps or tree.hides_leaves else ([], 0)
+        )
         lost_nodes = sum(gap.level >= 0 for gap in tree.gaps) + inner * any(gap.level > 1 for gap in tree.gaps)
         lacking = inode.blocks - 1 - len(parts.meta) - lost_nodes - sum(item[2] for item in tree.items)
         mapped = merged([(logical, logical + count) for logical, _, count in tree.items])
         spans: list[Range] = []
         added: list[Extent] = []
         lost: list[Range] = []
-        for leaf in [*leaves, *await self._old_leaves(parts)]:
+        unproven: list[Extent] = []
+        old = await self._old_leaves(parts)
+        for leaf in [*leaves, *old]:
             first, end = leaf.span
             gap = next((gap for gap in tree.gaps if gap.first <= first and end <= gap.end), None)
             is_hidden = tree.hides_leaves and not leaf.is_free
             is_wanted = is_hidden if gap is None else gap.level > 0 or leaf.number == gap.error.number
             if lacking > 0 and is_wanted and not overlaps(first, end, spans) and not overlaps(first, end, mapped):
-                kept, refused = self._usable(leaf.items, is_sure=leaf.is_sure)
+                kept, refused = await self._take(inode.number, leaf, parts.family)
+                unproven += [] if leaf.is_current else kept
                 spans, added, lost = merged([*spans, leaf.span]), added + kept, lost + refused
                 lacking -= sum(item[2] for item in kept) + (gap is None or gap.level > 0)
-        self.give(inode.number, added, (inode.family, inode.family_formal))
+        self.give(inode.number, added, parts.family)
+        if lacking or (old and unproven):  # Otherwise the count in the dinode confirms the leaves.
+            self._survey.guess(inode.number, unproven)
         if tree.misplaced or tree.hides_leaves:
             message = "a wrong index entry or an outdated node has hidden a part of its content; check the file"
             findings.add("unverified", inode.number, message, inode.number)
@@ -158,10 +198,14 @@ class FoundExtents:
         number = parts.inode.number
         wanted = {gap.error.number for gap in parts.tree.gaps if not gap.level}
         leaves: list[Candidate] = []
-        for image in await self._journals.old(fmt.EXTENT_NODE, number) if wanted else ():
+        for at, image in self._history.newest(fmt.EXTENT_NODE, number, parts.inode.formal).items():
             with suppress(BlockDamaged):
-                node = _node(image, number, self._survey.blocks.end)
-                if node.number in wanted and not node.level:
-                    wanted.remove(node.number)
-                    leaves.append(Candidate(node.number, items_of(node), is_sure=False, is_free=False))
+                node = _node(await self._history.read(image), number, self._survey.blocks.end)
+                if at in wanted and not node.level:
+                    is_last = self._history.is_last(image)
+                    leaves.append(
+                        Candidate(
+                            at, items_of(node), is_sure=False, is_free=False, formal=image.formal, is_current=is_last
+                        )
+                    )
         return leaves

@@ -14,6 +14,7 @@ from corral.gfs.disk.family import Family
 from corral.gfs.disk.format import FREE, BlockDamaged
 from corral.gfs.locking.glock import FAMILY, Glock
 from corral.gfs.tools.fsck.build import Builder
+from corral.gfs.tools.fsck.claims import Range
 from corral.gfs.tools.fsck.parts import Tree
 from corral.gfs.tools.fsck.space import Space
 from corral.gfs.tools.fsck.survey import Survey
@@ -38,6 +39,7 @@ class Families:
         self._survey: Final = survey
         self._stored: Final[dict[Named, Stored]] = {}
         self._files: list[list[int]] = []  # Each list has the files of one family.
+        self.contested: Final[list[Range]] = []  # Files of different families have these blocks.
 
     async def read(self) -> None:
         """Claims the blocks of the families that the entered files name. It may be called again."""
@@ -86,6 +88,8 @@ class Families:
         for first, end, number in runs:
             if first < reached:
                 self.unite([owner, number])
+                if survey.members[owner].family[0] and survey.members[number].family[0]:
+                    self.contested.append((first, min(end, reached)))
             if end > reached:
                 survey.claims.claim(max(first, reached), end - max(first, reached))
                 survey.shared.mark(first, end - first, FREE)
@@ -99,6 +103,10 @@ class Families:
         if joined & members.keys():
             self._files.append(sorted(joined & members.keys()))
 
+    def confirms(self, number: int) -> bool:
+        """Returns whether the stored counts are those of this file and the others of its family."""
+        return any(self._compare(files) is None for files in self._files if number in files)
+
     async def settle(self, builder: Builder, space: Space) -> None:
         survey = self._survey
         wrong: list[list[int]] = []
@@ -109,6 +117,8 @@ class Families:
             else:
                 message = f"the counts of the blocks that it shares are wrong: {damage}"
                 survey.findings.add("family", damage.number, message, files[0])
+                message = "the counts cannot confirm that the files which share these blocks have their last changes"
+                survey.findings.add_unnamed("family", damage.number, message)
                 wrong.append(files)
         for stored in self._stored.values():
             for number in stored.blocks:

@@ -42,6 +42,7 @@ class Report(msgspec.Struct):
     losses: int = 0  # the number of findings with a lost range
     lost_and_found: int = 0  # the number of new names in lost+found
     cluster: str = ""  # the uuid of the cluster that has it as a datastore
+    unnamed: bool = False  # whether a finding shows that files which it cannot name may be affected
 
     @property
     def clean(self) -> bool:
@@ -62,6 +63,7 @@ class Noted(msgspec.Struct, frozen=True, array_like=True):
     inode: int = 0
     name: bytes = b""
     lost: tuple[int, int] | None = None
+    is_unnamed: bool = False
 
 
 @final
@@ -82,11 +84,25 @@ class Findings:
         name: bytes = b"",
         lost: tuple[int, int] | None = None,
     ) -> None:
-        packed = msgspec.msgpack.encode(Noted(code, block, message, inode, name, lost))
-        self._store.write(_LENGTH.pack(len(packed)) + packed)
-        self.count += 1
+        self._append(Noted(code, block, message, inode, name, lost))
         if inode:
             self.inodes.add(inode)
+
+    def add_unnamed(self, code: str, block: int, message: str) -> None:
+        """Adds a finding that may affect any file (GFS-145)."""
+        self._append(Noted(code, block, message, is_unnamed=True))
+
+    def _append(self, noted: Noted) -> None:
+        packed = msgspec.msgpack.encode(noted)
+        self._store.write(_LENGTH.pack(len(packed)) + packed)
+        self.count += 1
+
+    def keep(self, count: int) -> None:
+        """Drops all findings but the first ones."""
+        self.count = count
+        self._store.seek(0)
+        for _ in range(count):
+            self._store.seek(_LENGTH.unpack(self._store.read(_LENGTH.size))[0], 1)
 
     def lose(self, inode: int, size: int, first: int, end: int, block: int, cause: str) -> None:
         """Adds the loss of the blocks [first, end) of a file that has this size."""

@@ -11,7 +11,7 @@ from corral.gfs.disk import format as fmt
 from corral.gfs.disk.format import DINODE_STATE, FREE, STATE_NAMES, UNLINKED, USED, BlockDamaged
 from corral.gfs.disk.rgrp import Rgrp, count_state
 from corral.gfs.locking.glock import RGRP, Glock
-from corral.gfs.tools.fsck.claims import ranges_in, select, spread
+from corral.gfs.tools.fsck.claims import Range, ranges_in, select, spread
 from corral.gfs.tools.fsck.survey import Survey
 
 NAMED_MAX: Final = 20  # differing blocks that are named one by one for each group
@@ -37,16 +37,20 @@ def _summary(bits: bytes | bytearray, blocks: int, free: int, dinodes: int) -> _
 @final
 class Groups:
     """Compares the recorded bitmaps with the claims. `unlinked` lists the files that were removed while open. `judge`
-    sets `are_trusted`."""
+    fills `doubted` with the groups whose bitmaps are lost or may be outdated. `counted` has the totals from the statfs
+    files. These are kept apart from the bitmaps, so they reveal a lost write of a bitmap."""
 
-    def __init__(self, survey: Survey) -> None:
+    def __init__(self, survey: Survey, counted: Totals | None = None) -> None:
         self._survey: Final = survey
+        self.counted: Final = counted
         self._entries: Final = survey.claims.groups
         self.blocks: Final = sum(entry[2] for entry in self._entries)
         self.damaged: Final[dict[int, BlockDamaged]] = {}
         self.recorded = Totals(0, 0)
         self.unlinked: Final[list[int]] = []
-        self.are_trusted = False
+        self.doubted: Final[set[int]] = set()
+        self._outdated: Final[set[int]] = set()  # A journal has a newer header of these groups.
+        self._generations: Final[dict[int, int]] = {}
         self.is_overwritten = False  # A header has been replaced by something that is no block of corral.
         self._recorded: Final[dict[int, _Summary]] = {}
         self._claimed: Final[dict[int, _Summary]] = {}
@@ -75,6 +79,7 @@ class Groups:
         for number in range(rgrp.number, rgrp.data0):
             survey.confirm(number)
         self._recorded[index] = _summary(rgrp.bits, rgrp.blocks, rgrp.free, rgrp.dinodes)
+        self._generations[index] = rgrp.generation
         self.unlinked.extend(rgrp.unlinked_numbers())
 
     def _empty(self, index: int) -> Rgrp:
@@ -148,24 +153,70 @@ class Groups:
             index for index, each in self._recorded.items() if each.digest != self._claimed.get(index, unclaimed).digest
         ]
 
-    async def judge(self, counted: Totals | None) -> bool:
-        """Decides whether the bitmaps can be trusted, and returns whether a scan is needed. `counted` has the totals
-        from the statfs files. These are kept apart from the bitmaps, so they reveal a lost write of a bitmap."""
+    def _is_whole(self) -> bool:
         survey = self._survey
-        is_whole = not (survey.is_suspect or survey.missing or survey.blocks.pending or self.differing())
-        if is_whole and self.claimed() == counted:
-            return False
-        if is_whole and not self.damaged and (counted is None or counted.dinodes <= self.recorded.dinodes):
-            return False
-        self.are_trusted = not self.damaged and self.recorded == counted and await self._cover_claims()
-        return True
+        return not (survey.is_suspect or survey.missing or survey.blocks.pending or self.differing())
 
-    async def _cover_claims(self) -> bool:
+    def agree(self) -> bool:
+        """Returns whether the walk has found all that the bitmaps and the totals record, and no more."""
+        return self._is_whole() and self.claimed() == self.counted
+
+    def may_hide_files(self) -> bool:
+        """Returns whether a scan is needed. It is not if only the total of the free blocks is wrong."""
+        lacks_dinodes = self.counted is not None and self.counted.dinodes > self.recorded.dinodes
+        return not self.agree() and (lacks_dinodes or bool(self.damaged) or not self._is_whole())
+
+    async def judge(self, logged: dict[int, int]) -> None:
+        """Decides which bitmaps can be trusted. `logged` has the highest generation of each header in the journals."""
+        self._outdated.update(i for i, own in self._generations.items() if logged.get(self._entries[i][0], 0) > own)
+        self.doubted.update(self.damaged, self._outdated)
         for index in self.differing():
-            claimed = spread(self._bits(index), self._entries[index][2])
-            if select(claimed, (USED, UNLINKED, DINODE_STATE)) & select(await self.states(index) or b"", (FREE,)):
-                return False
-        return True
+            if await self.unrecorded(index):
+                self.doubted.add(index)
+        if not self._fit_totals():
+            self.doubted.update(range(len(self._entries)))
+
+    def _fit_totals(self) -> bool:
+        """Returns whether the doubted groups can have all that the totals count beyond the other groups."""
+        if self.counted is None or self.counted in (self.recorded, self.claimed()):
+            return True
+        trusted = [each for index, each in self._recorded.items() if index not in self.doubted]
+        free = self.counted.free - sum(each.free for each in trusted)
+        dinodes = self.counted.dinodes - sum(each.dinodes for each in trusted)
+        return min(free, dinodes) >= 0 and free + dinodes <= sum(self._entries[index][2] for index in self.doubted)
+
+    def trusts(self, number: int) -> bool:
+        """Returns whether the recorded state of a block counts."""
+        return self._survey.claims.index_of(number) not in self.doubted
+
+    def is_confirmed(self, index: int) -> bool:
+        """Returns whether a bitmap counts even against a file that claims its free blocks."""
+        return self.recorded == self.counted and index not in self.damaged and index not in self._outdated
+
+    async def free_in(self, first: int, end: int) -> list[Range]:
+        """Returns those blocks of a range in one group that are known to be free."""
+        index = self._survey.claims.index_of(first)
+        states = await self.states(index) if self.trusts(first) or self.is_confirmed(index) else None
+        start = self._entries[index][1]
+        return [] if states is None else ranges_in(select(states[first - start : end - start], (FREE,)), first)
+
+    async def _where(self, index: int, claimed: tuple[int, ...], recorded: tuple[int, ...]) -> list[Range]:
+        _, first, count = self._entries[index]
+        blocks = select(spread(self._bits(index), count), claimed)
+        return ranges_in(blocks & select(await self.states(index) or b"", recorded), first)
+
+    async def unrecorded(self, index: int) -> list[Range]:
+        """Returns the claimed blocks that a group records as free."""
+        return await self._where(index, (USED, UNLINKED, DINODE_STATE), (FREE,))
+
+    async def ownerless(self, index: int) -> list[Range]:
+        """Returns the unclaimed blocks that a group records as used, except dinodes."""
+        return await self._where(index, (FREE,), (USED,))
+
+    def unsearched(self, index: int) -> int:
+        """Returns about how many blocks of a group a scan reads."""
+        unclaimed = self._claimed[index].free if index in self._claimed else self._entries[index][2]
+        return unclaimed if index in self.doubted else unclaimed - self._recorded[index].free
 
     # --- writing -----------------------------------------------------------------------------------------------------
 

@@ -12,7 +12,7 @@ from corral.gfs.disk.format import BlockDamaged
 from corral.gfs.disk.xattrs import FLAGS, LINK_REST, XattrChain, flags_for
 from corral.gfs.locking.glock import INODE, Glock
 from corral.gfs.tools.fsck.blocks import ALONE, Blocks
-from corral.gfs.tools.fsck.claims import Claims, divide
+from corral.gfs.tools.fsck.claims import Claims, Range, divide
 
 _UNUSED: Final = Glock(INODE, 0)  # The decoders need a glock, which fsck never holds.
 
@@ -61,6 +61,20 @@ class Parts:
     def is_torn(self) -> bool:
         """True if its tree or its table must be built anew."""
         return bool(self.damage or self.tree.gaps or self.tree.misplaced or self.tree.hides_leaves)
+
+    @property
+    def is_whole(self) -> bool:
+        """True if it has as many blocks as its dinode counts."""
+        return not self.is_torn and self.inode.blocks == 1 + len(self.meta) + sum(item[2] for item in self.tree.items)
+
+    @property
+    def family(self) -> tuple[int, int]:
+        return self.inode.family, self.inode.family_formal
+
+
+def range_of(extent: Extent) -> Range:
+    """Returns the blocks of the device that an extent has."""
+    return extent[1] & NUMBER, (extent[1] & NUMBER) + extent[2]
 
 
 def fill(extents: list[Extent], extent: Extent) -> list[Extent]:

@@ -2,7 +2,7 @@
 
 Every other image in a journal is only a *candidate*, because journals have no common order, and a lost commit may have
 revoked its block. A *pending* candidate lies between the tail and the head of a damaged journal, and replaces an older
-version of its block. An *old* one lies anywhere else, and stands in only for a block that is lost.
+version of its block. An *old* one lies anywhere else (history.py).
 """
 
 from collections.abc import AsyncIterator
@@ -55,7 +55,6 @@ class Journals:
         self.closings: Final[dict[int, bytes]] = {}
         self.damaged: Final[set[int]] = set()
         self.pending: Final[dict[int, bytes]] = {}
-        self._old: dict[tuple[int, int], list[int]] | None = None
 
     async def replay(self, survey: Survey, system: System) -> None:
         """Replays the sound journals into the overlay of `survey`."""
@@ -66,16 +65,17 @@ class Journals:
             ring = self.rings.get(slot)
             if ring is None:
                 message = f"journal {slot} cannot be found; if its node had failed, its last changes are lost"
-                survey.findings.add("journal", 0, message)
+                survey.findings.add_unnamed("journal", 0, message)
                 continue
             try:
                 state = await scan(self._device, ring, slot, self._superblock.uuid)
-                await self._refuse_outdated(slot, ring, state)
+                await self._refuse_outdated(slot, state)
                 if not state.clean and ring.address(state.next_position) in survey.blocks.unreadable:
                     raise JournalDamaged(f"journal {slot}: a block that may begin its newest commit cannot be read")
             except JournalDamaged as error:
                 cause = str(error).partition(";")[0]
-                survey.findings.add("journal", ring.address(0), f"{cause}; its sound blocks are used where they fit")
+                message = f"{cause}; its sound blocks are used where they fit, and its last changes may be lost"
+                survey.findings.add_unnamed("journal", ring.address(0), message)
                 self.damaged.add(slot)
                 await self._keep_pending(slot, ring)
                 continue
@@ -95,33 +95,20 @@ class Journals:
             header = clean_header(ring, slot, self._superblock.uuid, position, state.next_sequence, wall)
             self.closings[ring.address(position)] = header
 
-    async def _refuse_outdated(self, slot: int, ring: Ring, state: JournalState) -> None:
+    async def _refuse_outdated(self, slot: int, state: JournalState) -> None:
         """Raises JournalDamaged if the newest commits are lost, so that an earlier one looks like the head. Blocks in
         the filesystem are then newer than their images in the journal. A crash can explain a lead of one commit,
-        because a mount writes at most one commit in place before it is durable. But it does not explain blank blocks
-        behind the head, except in the first round of the ring."""
+        because a mount writes at most one commit in place before it is durable. Only dinodes count, because the
+        generation of another block may be that of its earlier use by the same owner."""
         if state.next_sequence >= 1 << 63:
             raise JournalDamaged(f"journal {slot}: its head has an impossible sequence")
-        is_blank = bool(state.images) and await self._is_blank(ring, state.next_position)
-        numbers = sorted(number for number, image in state.images.items() if is_blank or kind_of(image) == fmt.DINODE)
+        numbers = sorted(number for number, image in state.images.items() if kind_of(image) == fmt.DINODE)
         for number, block in zip(numbers, await self._device.read_blocks(numbers), strict=True):
             placed, image = bytes(block), state.images[number]
             is_same = placed[:8] == image[:8] and number_of(placed) == number and owner_of(placed) == owner_of(image)
             is_ours = fmt.verified(placed) and fmt.fsid_of(placed) in (0, self._superblock.fsid)
-            lead = generation_of(placed) - generation_of(image) if is_same and is_ours else 0
-            # Only the generation of a dinode cannot be that of an earlier use of the block by the same owner.
-            if (lead > 1 and kind_of(image) == fmt.DINODE) or (lead == 1 and is_blank):
+            if is_same and is_ours and generation_of(placed) > generation_of(image) + 1:
                 raise JournalDamaged(f"journal {slot}: its newest commits are lost")
-
-    async def _is_blank(self, ring: Ring, position: int) -> bool:
-        """Returns whether any block of the commit at this position lacks the magic number, which even an outdated block
-        of the ring would have."""
-        first = bytes(await self._device.read(ring.address(position)))
-        is_header = fmt.verified(first) and kind_of(first) == fmt.LOG_HEADER
-        length = fmt.LOG_HEAD.read(first, fmt.HEADER_SIZE)["length"] if is_header else 1
-        contents = await self._device.read_runs([*ring.runs(position, max(1, min(length, ring.blocks)))])
-        starts = (fmt.HEADER.unpack_from(each, at)[0] for each in contents for at in range(0, len(each), BLOCK))
-        return any(magic != fmt.MAGIC for magic in starts)
 
     async def _keep_pending(self, slot: int, ring: Ring) -> None:
         headers = await read_headers(self._device, ring, slot, self._superblock.uuid)
@@ -138,15 +125,3 @@ class Journals:
             elif kind_of(block) not in _OF_THE_RING and fmt.fsid_of(block) in (0, self._superblock.fsid):
                 images[number_of(block)] = block
         self.pending.update(images)
-
-    async def old(self, kind: int, key: int) -> list[bytes]:
-        """Returns all images of this kind that belong to the inode in block `key`, from all journals, newest first."""
-        if self._old is None:
-            self._old = {}
-            for ring in self.rings.values():
-                async for address, block in sound_blocks(self._device, ring, 0, ring.blocks):
-                    if fmt.fsid_of(block) in (0, self._superblock.fsid):
-                        found = number_of(block) if kind_of(block) == fmt.DINODE else owner_of(block)
-                        self._old.setdefault((kind_of(block), found), []).append(address)
-        images = [bytes(block) for block in await self._device.read_blocks(self._old.get((kind, key), []))]
-        return sorted(images, key=generation_of, reverse=True)

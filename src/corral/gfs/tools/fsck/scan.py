@@ -68,16 +68,17 @@ class Found:
 
 
 async def scan(survey: Survey, groups: Groups, is_empty: Callable[[int, int], bool]) -> Found:
-    """Reads the unclaimed blocks. If the bitmaps are trusted, it leaves out those that they record as free."""
+    """Reads the unclaimed blocks. It leaves out those that a trusted bitmap records as free."""
     found, blocks = Found(), survey.blocks
-    total = groups.claimed().free - (groups.recorded.free if groups.are_trusted else 0)
-    done = 0
-    for index in groups.differing() if groups.are_trusted else range(len(survey.claims.groups)):
+    indexes = sorted({*groups.differing(), *groups.doubted})
+    done, total = 0, sum(map(groups.unsearched, indexes))
+    for index in indexes:
         _, first, count = survey.claims.groups[index]
         if is_empty(first, first + count):
+            total -= groups.unsearched(index)
             continue
         wanted = select(survey.claims.states(index), (FREE,)) & select(survey.shared.states(index), (FREE,))
-        if groups.are_trusted:
+        if index not in groups.doubted:
             wanted &= select(await groups.states(index) or b"", (USED, UNLINKED, DINODE_STATE))
         runs = [
             (at, min(PIECE, end - at))

@@ -14,6 +14,7 @@ from corral.gfs.tools.fsck.claims import Range
 from corral.gfs.tools.fsck.conflicts import Conflicts
 from corral.gfs.tools.fsck.families import Families
 from corral.gfs.tools.fsck.groups import Groups, Totals
+from corral.gfs.tools.fsck.owners import Owners
 from corral.gfs.tools.fsck.quotas import Quotas
 from corral.gfs.tools.fsck.replay import Journals
 from corral.gfs.tools.fsck.restore import Restoration
@@ -59,6 +60,9 @@ class Settlement:
         families.claim_shared()
         restoration.keep_places()
         survey.next_formal = max(survey.next_formal, formals.first_unused(survey, system))
+        await Owners(survey, groups, families).examine()
+        if survey.doubts:
+            await lostfound.take_names(survey, orphans)
         await Conflicts(survey, system, families, space, original).resolve(groups.claimed().free)
         await restoration.files()
         await formals.renumber(survey, orphans)

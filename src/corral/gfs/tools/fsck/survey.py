@@ -13,10 +13,12 @@ from corral.gfs.disk.grown import Entry
 from corral.gfs.disk.superblock import Superblock
 from corral.gfs.disk.xattrs import FLAGS
 from corral.gfs.tools.fsck.blocks import Blocks
-from corral.gfs.tools.fsck.claims import Claims
+from corral.gfs.tools.fsck.claims import Claims, Range, divide, merged
 from corral.gfs.tools.fsck.findings import Findings
 from corral.gfs.tools.fsck.names import Name, name_at, offsets
 from corral.gfs.tools.fsck.parts import Parts, Reader
+
+NO_FAMILY: Final = (0, 0)
 
 
 class Unrepairable(Exception):
@@ -81,12 +83,38 @@ class Survey:
         self.is_suspect = False  # Something is lost or outdated, so there may be more to find.
         self.directories: Final[dict[int, dict[bytes, Name]]] = {}
         self.files: Final[dict[int, list[Extent]]] = {}
+        self.incomplete: Final[set[int]] = set()  # These files may own blocks that they have not claimed.
+        self.guessed: Final[dict[int, list[Extent]]] = {}  # These extents of each file may be outdated.
+        self.doubts: Final[dict[int, str]] = {}  # Each of these files may have the data of another, for this reason.
+        self._of_family: Final[dict[tuple[int, int], list[Range]]] = {}
 
     def is_entered(self, number: int) -> bool:
         return self.claims.covers(number) and self.claims.state(number) > USED
 
     def is_unclaimed(self, number: int, count: int = 1) -> bool:
         return self.claims.is_free(number, count) and self.shared.is_free(number, count)
+
+    def taken(self, extent: Extent, family: tuple[int, int]) -> list[Range]:
+        """Returns the blocks of an extent that have another owner. A shared extent may overlap its own family,
+        and any if that is not known."""
+        number, count = extent[1] & NUMBER, extent[2]
+        taken = [(first, end) for first, end, is_claimed in self.claims.divide(number, count) if is_claimed]
+        for first, end, is_shared in self.shared.divide(number, count):
+            if is_shared:
+                own = self._shared_by(family) if extent[1] & SHARE else []
+                taken += [(low, high) for low, high, is_own in divide(first, end, own) if not is_own]
+        return merged(taken)
+
+    def _shared_by(self, family: tuple[int, int]) -> list[Range]:
+        if family not in self._of_family:
+            rows = [member.ends for member in self.members.values() if family in (member.family, NO_FAMILY)]
+            self._of_family[family] = merged([(row[at], row[at + 1]) for row in rows for at in range(0, len(row), 2)])
+        return self._of_family[family]
+
+    def guess(self, number: int, extents: list[Extent]) -> None:
+        """Notes extents from a version of a file that may not be its last one."""
+        self.incomplete.add(number)
+        self.guessed.setdefault(number, []).extend(extent for extent in extents if not extent[1] & MARK)
 
     def allow(self, feature: int, use: str) -> None:
         """Sets a feature bit if it is missing, as it may be in an old copy of the superblock (GFS-42)."""
@@ -169,6 +197,7 @@ class Survey:
         if member.ends or family[0]:
             self.allow(fmt.CLONES, f"inode {number} has shared extents")
             self.members[number] = member
+            self._of_family.clear()
 
     async def claim_parts(self, parts: Parts) -> None:
         """Claims the blocks of an entered inode besides its dinode, and notes its damage."""
@@ -177,7 +206,7 @@ class Survey:
             self.claims.claim(each)
             self.confirm(each, number)
         total = 1 + len(parts.meta) + self.claim_extents(number, parts.tree.items)
-        self.note_family(number, (inode.family, inode.family_formal), parts.tree.items)
+        self.note_family(number, parts.family, parts.tree.items)
         if parts.attributes:
             self.allow(fmt.EXTENDED_ATTRIBUTES, f"inode {number} has extended attributes")
         if parts.attributes_lost is not None:
@@ -192,6 +221,8 @@ class Survey:
                 self.is_suspect = True
                 message = f"its inode counts {inode.blocks} blocks, but it has {total}; a part of it may be outdated"
                 self.findings.add("block count", number, message, number)
+                if parts.tree.nodes:
+                    self.guess(number, parts.tree.items)
             await self.blocks.edit(number, {"blocks": total})
 
     async def _remove_attributes(self, parts: Parts, error: BlockDamaged) -> None:

@@ -21,7 +21,9 @@ from corral.gfs.tools.fsck.blocks import Blocks
 from corral.gfs.tools.fsck.claims import Range
 from corral.gfs.tools.fsck.findings import Findings, Progress, Report, Scratch
 from corral.gfs.tools.fsck.groups import Groups
+from corral.gfs.tools.fsck.history import History
 from corral.gfs.tools.fsck.locate import IsEmpty
+from corral.gfs.tools.fsck.lostwrites import LostWrites
 from corral.gfs.tools.fsck.parts import Reader
 from corral.gfs.tools.fsck.remains import groups_in
 from corral.gfs.tools.fsck.replay import Journals
@@ -42,6 +44,16 @@ class Means(NamedTuple):
     progress: Progress
     scratch: Scratch
     is_empty: IsEmpty
+
+
+class _Walked(NamedTuple):
+    """The state of a pass after its walk."""
+
+    survey: Survey
+    system: System
+    groups: Groups
+    walk: Walk
+    settlement: Settlement
 
 
 @final
@@ -123,11 +135,13 @@ class Repair:
             self.findings.add("system file", number, "the master directory was being written")
             survey.blocks.put(number, bytes(saved))
 
-    async def _pass(self, journals: Journals, before: int, prefix: str, *, is_first: bool) -> None:
-        survey = self._survey(self.repaired, journals.pending, prefix)
+    async def _walk(self, journals: Journals, history: History, prefix: str, *, is_first: bool) -> _Walked:
+        survey = self._survey(self.repaired, dict(journals.pending), prefix)
         survey.replayed = set(self.replayed.numbers()) if is_first else set()
-        system, groups = System(survey), Groups(survey)
+        system = System(survey)
         await system.find()
+        counted = system.statfs()
+        groups = Groups(survey, None if counted is None else counted[1])
         await groups.load()
         system.claim()
         walk, settlement = Walk(survey, groups.recorded.dinodes), Settlement(survey, system, groups)
@@ -136,11 +150,47 @@ class Repair:
         await enter_unlinked(survey, groups, walk)
         await settlement.read()
         survey.next_formal = formals.first_unused(survey, system)
-        orphans, counted = bytearray(), system.statfs()
-        if await groups.judge(None if counted is None else counted[1]):
+        if not groups.agree() or survey.superblock.is_damaged:
+            await history.load(survey.progress)
+            newest = [history.images(fmt.RGRP, number)[0] for number in history.owners(fmt.RGRP)]
+            await groups.judge({image.number: image.generation for image in newest if image.is_committed})
+        return _Walked(survey, system, groups, walk, settlement)
+
+    async def _first_walk(self, journals: Journals, history: History) -> _Walked:
+        """Walks the filesystem, and does so again if the journals have writes that the disk has lost."""
+        count = self.findings.count
+        walked = await self._walk(journals, history, "", is_first=True)
+        if not history.owners(fmt.DINODE):
+            return walked
+        lost = LostWrites(
+            walked.survey, walked.groups, history, self._survey(self.replayed, dict(journals.pending), "")
+        )
+        await lost.search()
+        if any(lost.newer.values()):
+            self.findings.keep(count)
+            for number in set(self.repaired.numbers()) - journals.closings.keys():
+                self.repaired.forget(number)
+            for images in lost.newer.values():
+                for number, image in images.items():
+                    self.repaired.put(number, image)
+            walked = await self._walk(journals, history, "", is_first=True)
+        await lost.report(walked.survey)
+        return walked
+
+    async def _pass(self, journals: Journals, before: int, prefix: str, *, is_first: bool) -> None:
+        history = History(
+            Device(self._means.world, self.replayed if is_first else self.repaired), self.superblock, journals
+        )
+        if is_first:
+            walked = await self._first_walk(journals, history)
+        else:
+            walked = await self._walk(journals, history, prefix, is_first=False)
+        survey, system, groups, walk, settlement = walked
+        orphans = bytearray()
+        if groups.may_hide_files():
             found = await scan(survey, groups, self._is_empty)
             root_formal = await system.planned_root() if any(not each.directory for each in survey.missing) else 0
-            adoption = Adoption(survey, groups, walk, journals, found, root_formal)
+            adoption = Adoption(survey, groups, walk, history, found, root_formal)
             await adoption.run()
             await settlement.quotas.take_found(found.quotas)
             orphans = adoption.orphans

@@ -1,0 +1,105 @@
+"""The old images in all journals. They are read only after damage, and stand in for lost blocks and lost writes.
+
+The *run* of a journal is the sequence of whole commits that ends at its head. An image outside the run may be a part of
+a torn commit, which has never taken effect. Journals have no common order. But a commit that changes an extent node
+also has the dinode, whose generation orders all images of one file.
+"""
+
+from typing import Final, NamedTuple, final
+
+from corral.base.time import SECOND
+from corral.gfs.disk import format as fmt
+from corral.gfs.disk.device import Device
+from corral.gfs.disk.superblock import Superblock
+from corral.gfs.journal.replay import LogHeader, read_commit, read_headers
+from corral.gfs.journal.ring import Ring
+from corral.gfs.tools.fsck.blocks import formal_of, generation_of, kind_of, number_of, owner_of
+from corral.gfs.tools.fsck.findings import Progress
+from corral.gfs.tools.fsck.replay import Journals, sound_blocks
+
+SKEW: Final = 600 * SECOND  # The clocks of two nodes are assumed to differ by less.
+NEVER: Final = 1 << 64
+_KINDS: Final = (fmt.DINODE, fmt.EXTENT_NODE, fmt.LEAF, fmt.RGRP)
+
+
+class Image(NamedTuple):
+    """An image of block `number` that lies at `address`. `version` is the generation of its owner's dinode, and
+    `formal` the formal number of that owner. Each is 0 if it is not known. A later image compares as greater."""
+
+    is_committed: bool
+    version: int
+    generation: int
+    number: int
+    formal: int
+    address: int
+    slot: int
+    wall_ns: int
+
+
+@final
+class History:
+    def __init__(self, device: Device, superblock: Superblock, journals: Journals) -> None:
+        self._device: Final = device
+        self._superblock: Final = superblock
+        self._journals: Final = journals
+        self._images: Final[dict[tuple[int, int], list[Image]]] = {}
+        self._since: Final[dict[int, int]] = {}  # Each journal has all its commits from this time on.
+
+    async def load(self, progress: Progress) -> None:
+        """Reads the journals, unless it has done so."""
+        if self._since:
+            return
+        rings = self._journals.rings
+        self._since.update(dict.fromkeys([*range(self._superblock.journals), *rings], NEVER))
+        for done, (slot, ring) in enumerate(sorted(rings.items())):
+            progress("old commits", done, len(rings))
+            start, length = await self._read_run(slot, ring) if slot not in self._journals.damaged else (0, 0)
+            rest = (start + length) % ring.blocks
+            async for address, block in sound_blocks(self._device, ring, rest, ring.blocks - length):
+                self._add(block, address, slot, None, {})
+
+    async def _read_run(self, slot: int, ring: Ring) -> tuple[int, int]:
+        """Returns the position and the length of the run."""
+        start = length = 0
+        for header in await read_headers(self._device, ring, slot, self._superblock.uuid):
+            end = header.position + header.length
+            if length and (end % ring.blocks != start or length + header.length > ring.blocks):
+                break
+            commit = await read_commit(self._device, ring, header)
+            if commit is not None:
+                dinodes = {number: block for number, block in commit[0] if kind_of(block) == fmt.DINODE}
+                for position, (_, block) in enumerate(commit[0], end - header.tags):
+                    self._add(block, ring.address(position % ring.blocks), slot, header, dinodes)
+                start, length = header.position, length + header.length
+                self._since[slot] = header.wall_ns + SKEW if header.sequence > 1 else 0
+        return start, length
+
+    def _add(self, block: bytes, address: int, slot: int, header: LogHeader | None, dinodes: dict[int, bytes]) -> None:
+        kind, number = kind_of(block), number_of(block)
+        if kind in _KINDS and fmt.fsid_of(block) in (0, self._superblock.fsid):
+            owner = number if kind in (fmt.DINODE, fmt.RGRP) else owner_of(block)
+            dinode = dinodes.get(owner, fmt.ZERO_BLOCK)
+            formal, wall_ns = formal_of(block) or formal_of(dinode), 0 if header is None else header.wall_ns
+            image = Image(
+                header is not None, generation_of(dinode), generation_of(block), number, formal, address, slot, wall_ns
+            )
+            self._images.setdefault((kind, owner), []).append(image)
+
+    def owners(self, kind: int) -> list[int]:
+        return sorted(owner for each, owner in self._images if each == kind)
+
+    def images(self, kind: int, owner: int) -> list[Image]:
+        """Returns the images of this kind that belong to the inode or the group in block `owner`, newest first."""
+        return sorted(self._images.get((kind, owner), []), reverse=True)
+
+    def newest(self, kind: int, owner: int, formal: int) -> dict[int, Image]:
+        """Returns the newest image of each block of this kind that is known to be of the file `formal`."""
+        return {image.number: image for image in reversed(self.images(kind, owner)) if image.formal == formal}
+
+    def is_last(self, newest: Image) -> bool:
+        """Returns whether a block has had no later commit, because every journal would still have it."""
+        others = [since for slot, since in self._since.items() if slot != newest.slot]
+        return newest.is_committed and newest.wall_ns >= max(others, default=0)
+
+    async def read(self, image: Image) -> bytes:
+        return bytes(await self._device.read(image.address))

@@ -1,0 +1,186 @@
+"""A repair gives no file the data of another one (GFS-144), and hides no loss (GFS-145)."""
+
+from errno import EIO
+
+import pytest
+
+from corral.api.gfs import FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE
+from corral.gfs.disk import format as fmt
+from corral.gfs.tools.fsck.findings import Report
+from tests.support.gfs.aged import clone, contents, fallocate, fill, unmarked_nodes
+from tests.support.gfs.mounted import Mounted, fails
+from tests.support.gfs.world import BLOCK
+
+
+class Lun(Mounted):
+    def __init__(self) -> None:
+        super().__init__(4096, journal_blocks=64)
+        self.touch("log")
+
+    def number(self, path: str) -> int:
+        return self.volume.kernel.number_of(self.ino(path))
+
+    def thin(self, path: str, letter: bytes, extents: int) -> int:
+        for index in range(extents):
+            self.write(path, letter * BLOCK, 2 * index * BLOCK)
+        self.remount()
+        return self.number(path)
+
+    def leaf(self, path: str) -> int:
+        self.read(path)
+        return self.volume.inodes.known(self.ino(path)).extents.root.children[0].number
+
+    def block(self, number: int) -> bytes:
+        return bytes(self.disk.content[number * BLOCK : (number + 1) * BLOCK])
+
+    def trim(self, path: str, first: int, count: int) -> None:
+        fallocate(self, path, first, count, FALLOC_PUNCH_HOLE | FALLOC_KEEP_SIZE)
+        self.sync()
+
+    def forget(self) -> None:
+        """Overwrites the old commits in the journal."""
+        for index in range(30):
+            self.write("log", b"%d" % index)
+            self.sync()
+
+    def harm(self, blocks: dict[int, bytes]) -> None:
+        self.run(self.fs.destroy())
+        for number, block in blocks.items():
+            self.disk.content[number * BLOCK : (number + 1) * BLOCK] = block
+
+    def repaired(self, blocks: dict[int, bytes]) -> tuple[Report, dict[str, bytes]]:
+        self.harm(blocks)
+        report = self.check(repair=True)
+        assert report.repaired
+        self.mount()
+        return report, {path: content for path, (_, content) in contents(self).items() if content is not None}
+
+
+def named(report: Report, code: str) -> set[str]:
+    return {each.path for each in report.findings if each.code == code}
+
+
+def replace_image(m: Lun) -> int:
+    """Removes the image "former", and makes "new" in the block of its dinode."""
+    number = m.number("former")
+    m.rm("former")
+    m.remount()
+    assert m.thin("new", b"B", 170) == number
+    return number
+
+
+@pytest.mark.parametrize("is_in_journal", [True, False])
+def test_the_leaves_of_a_removed_image_stay_out_of_the_next_one(is_in_journal: bool) -> None:
+    m = Lun()
+    m.thin("former", b"A", 600)
+    number = replace_image(m)
+    content = m.read("new")
+    if not is_in_journal:
+        m.forget()
+    _, files = m.repaired(dict.fromkeys([number, *(each.number for each in m.volume.rgrps)], fmt.ZERO_BLOCK))
+    assert files["/new" if is_in_journal else f"/lost+found/#{number}"] == content
+
+
+@pytest.mark.parametrize("is_released", [False, pytest.param(True, marks=pytest.mark.interpreted)])
+def test_only_leaves_with_its_formal_number_bring_a_file_back_under_its_name(is_released: bool) -> None:
+    m = Lun()
+    with unmarked_nodes(is_released):
+        number = m.thin("image", b"A", 170)
+    content, place = m.read("image"), f"/lost+found/#{number}" if is_released else "/image"
+    m.forget()
+    report, files = m.repaired({number: fmt.ZERO_BLOCK})
+    assert files == {"/log": b"29", place: content}
+    assert named(report, "doubtful") == ({"/image", place} if is_released else set())
+
+
+def test_a_mount_refuses_the_leaf_of_a_removed_image() -> None:
+    m = Lun()
+    m.thin("former", b"A", 170)
+    old = m.block(m.leaf("former"))
+    replace_image(m)
+    m.harm({m.leaf("new"): fmt.seal(bytearray(old), fmt.EXTENT_NODE, m.leaf("new"), 1)})
+    m.mount()
+    with fails(EIO):
+        m.read("new")
+
+
+@pytest.mark.parametrize("is_shared", [False, True])
+@pytest.mark.parametrize("other", ["living", "removed", "lost"])
+@pytest.mark.parametrize("damage", ["lost write", "lost dinode"])
+def test_an_old_version_brings_no_data_of_the_next_owner(damage: str, other: str, is_shared: bool) -> None:
+    """The journal of the first node keeps the old dinode, and that of the second one forgets the new one."""
+    m = Lun()
+    m.write("image", b"A" * 20 * BLOCK)
+    if is_shared:
+        clone(m, "image", "snapshot")
+        m.rm("snapshot")
+    m.touch("other")
+    m.write("room", bytes(30 * BLOCK))
+    m.run(m.fs.destroy())
+    m.mount(slot=1)
+    number, second = m.number("image"), m.number("other")
+    blocks = {number: m.block(number) if damage == "lost write" else fmt.ZERO_BLOCK}
+    fill(m, "ballast")
+    m.trim("image", 1, 19)
+    m.write("other", b"B" * 10 * BLOCK)
+    m.rm("room")
+    m.sync()
+    if is_shared:
+        clone(m, "other", "copy")
+    for name in ["other", *["copy"] * is_shared] if other == "removed" else ():
+        m.rm(name)
+    m.forget()
+    report, files = m.repaired(blocks | ({second: fmt.ZERO_BLOCK} if other == "lost" else {}))
+    assert b"B" not in files.get("/image", b""), "GFS-144"
+    assert (files.get("/image") or files[f"/lost+found/#{number}"]).startswith(b"A" * BLOCK)
+    assert "/image" in named(report, "doubtful") | named(report, "lost data")
+    assert other != "living" or files["/other"] == b"B" * 10 * BLOCK
+
+
+@pytest.mark.parametrize("extents", [3, 162], ids=["dinode", "leaf"])
+@pytest.mark.parametrize("is_in_journal", [True, False])
+def test_the_data_behind_a_lost_write_comes_back_or_is_reported(extents: int, is_in_journal: bool) -> None:
+    m = Lun()
+    number = m.thin("image", b"A", extents)
+    number = number if extents == 3 else m.leaf("image")
+    old = m.block(number)
+    m.write("image", b"B" * BLOCK, BLOCK)
+    content = m.read("image")
+    if not is_in_journal:
+        m.forget()
+    report, files = m.repaired({number: old})
+    assert (files["/image"] == content, report.unnamed) == (is_in_journal, not is_in_journal), "GFS-145"
+    assert named(report, "possibly old") == ({"/image"} if is_in_journal else set())
+
+
+def test_a_torn_commit_is_not_taken_for_a_lost_write() -> None:
+    """Its data may never have been written."""
+    m = Lun()
+    m.thin("image", b"A", 3)
+    content, journal = m.read("image"), m.volume.journal
+    header = journal.ring.address(journal.position)
+    m.write("image", b"B" * BLOCK, BLOCK)
+    m.sync()
+    m.world.abandon()
+    for number in (header, *(each.number for each in m.volume.rgrps)):
+        m.ruin(number)
+    assert m.check(repair=True).repaired
+    m.mount()
+    assert m.read("image") == content
+
+
+def test_a_destroyed_journal_may_affect_any_file() -> None:
+    m = Lun()
+    ring = m.volume.journal.ring
+    assert m.repaired(dict.fromkeys(map(ring.address, range(ring.blocks)), fmt.ZERO_BLOCK))[0].unnamed, "GFS-145"
+
+
+def test_a_power_failure_in_the_first_round_of_a_journal_is_no_damage() -> None:
+    """A hand-over has written a dinode in place, and its commit has not reached the disk (GFS-84)."""
+    m = Lun()
+    m.sync()
+    before, number = bytes(m.disk.content), m.number("log")
+    m.write("log", b"later")
+    m.run(m.fs.destroy())
+    m.disk.content[:] = before[: number * BLOCK] + m.block(number) + before[(number + 1) * BLOCK :]
+    assert [each.message for each in m.check().findings] == ["journal 0 is not clean: mount or repair replays it"]
