@@ -57,6 +57,7 @@ MOVED: Final = (
     ("gfs.quota", "gfs.space.quota", "admission table tickets"),
     ("gfs.restart", "gfs.admin", "pausing resuming"),
     ("gfs.restart", "gfs.cache", "graces state=restartstate"),
+    ("gfs.tools", "gfs.disk", "label"),
     ("mount", "mount", "again=autoremount"),
     ("node", "", "revisions=config"),
     ("node", "config", "configtext=text names providertables"),

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from corral.gfs.tools.label import LABEL
+from corral.gfs.disk.label import LABEL
 from corral.mount import images
 from tests.released.version import BEFORE_0_2, PRESENT, RELEASES, Release
 

@@ -10,8 +10,8 @@ from click.testing import CliRunner, Result
 
 from corral.cli.main import main
 from corral.gfs.disk.format import BLOCK, SUPERBLOCK_AT
+from corral.gfs.disk.label import LABEL
 from corral.gfs.tools import tune
-from corral.gfs.tools.label import LABEL
 from corral.mount import images
 from corral.real.disk import claim
 from tests.support.plants.beside import caught_by
@@ -29,7 +29,8 @@ def label(image: Path, *options: str) -> Result:
 @pytest.fixture
 def image(tmp_path: Path) -> Path:
     """A filesystem without the label, as earlier releases make it."""
-    images.mkfs(tmp_path / "image", 16 << 20, cluster="a", name="b", journals=1, tell=print)
+    (tmp_path / "image").write_bytes((bytes(512) + b"EFI PART").ljust(16 << 20, b"\0"))
+    images.mkfs(tmp_path / "image", None, cluster="a", name="b", journals=1, tell=print)
     write(tmp_path / "image", 0, bytes(BLOCK))
     return tmp_path / "image"
 

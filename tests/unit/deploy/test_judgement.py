@@ -38,8 +38,8 @@ from corral.fence.key import Key, cluster_tag
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk import superblock
 from corral.gfs.disk.format import BLOCK, OWNER_AT, SUPERBLOCK_AT
+from corral.gfs.disk.label import LABEL
 from corral.gfs.disk.owner import Writer
-from corral.gfs.tools.label import LABEL
 from corral.mount import images
 from corral.real.atomic import write_file
 from tests.support.plants.beside import caught_by

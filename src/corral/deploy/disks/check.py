@@ -21,7 +21,7 @@ from corral.deploy.disks.keys import PATH_LIMIT_S, decoded, reason_of, tag_in
 from corral.deploy.disks.settings import DeviceSettings, read_and_flush, settings_of
 from corral.gfs.disk.format import BLOCK, SUPERBLOCK, SUPERBLOCK_AT, BlockDamaged
 from corral.gfs.disk.format import check as check_block
-from corral.gfs.tools.label import has_label, has_partitions
+from corral.gfs.disk.label import has_label, has_partitions
 from corral.ipc.answers import DiskOfNode
 from corral.real.disk.blockdevices import SYSFS, device_at, device_number
 from corral.real.disk.layers import PLAIN_LAYERS, host_state

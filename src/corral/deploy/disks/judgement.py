@@ -24,8 +24,8 @@ from corral.deploy.disks.samples import Sample
 from corral.gfs.disk import superblock
 from corral.gfs.disk.format import BLOCK, CLAIM_AT, HEADER_SIZE, OWNER_AT, OWNER_HEAD, SUPERBLOCK_AT, BlockDamaged
 from corral.gfs.disk.identity import cluster_in
+from corral.gfs.disk.label import FIRST_BLOCKS, has_label, has_other_data
 from corral.gfs.disk.owner import Writer, record_in
-from corral.gfs.tools.label import FIRST_BLOCKS, has_label, has_other_data
 
 MARK_AT: Final = CLAIM_AT
 _MARK: Final = b"corral init "

@@ -31,15 +31,16 @@ class Verdict:
         if not volume.damaged or superblock.is_damaged or superblock.is_under_repair or volume.options.read_only:
             return
         if (self.task is None or self.task.done()) and not volume.refuses():
-            self.task = volume.world.spawn(self._try(), "gfs: record damage")
+            self.task = volume.world.spawn(self.record(fmt.DAMAGED), "gfs: record damage")
 
-    async def _try(self) -> None:
+    async def record(self, bit: int) -> None:
+        """Tries once to set a COMPATIBLE bit of the superblock."""
         changes = self._volume.changes
         if changes.enter_nowait():
             with changes, suppress(OSError, ClusterError):
-                await self._lock_and_write()
+                await self._lock_and_write(bit)
 
-    async def _lock_and_write(self) -> None:
+    async def _lock_and_write(self, bit: int) -> None:
         """Holds the glocks of every change of the superblock. The master directory is not read, because it may be the
         damaged block. The other mounts lose the glock of the size, so they read the bit."""
         volume, locks = self._volume, self._volume.locks
@@ -48,18 +49,18 @@ class Verdict:
         try:
             await locks.hold(volume.size_glock, EX)
             try:
-                await self._write()
+                await self._write(bit)
             finally:
                 locks.drop(volume.size_glock, EX)
         finally:
             locks.drop(master, EX)
 
-    async def _write(self) -> None:
+    async def _write(self, bit: int) -> None:
         await self._volume.reread_superblock()
         found = await self._own_at(fmt.SUPERBLOCK_AT)
-        if found is not None and not found.is_damaged:
+        if found is not None and not found.compatible & bit:
             copies = [number for number in (found.copy_1, found.copy_2) if await self._own_at(number) is not None]
-            await self._superblocks.publish(found.marked(), copies)
+            await self._superblocks.publish(found.marked(bit), copies)
 
     async def _own_at(self, number: int) -> Superblock | None:
         """Returns the superblock in a block, unless another filesystem, a repair or `jadd` has taken that block."""

@@ -111,6 +111,7 @@ SHARED: Final = 0x2
 # Features. A mount refuses unknown INCOMPATIBLE bits, and refuses to write with unknown READ_ONLY_COMPATIBLE bits.
 FEATURES_COMPATIBLE: Final = 0
 DAMAGED: Final = 0x1  # COMPATIBLE: a mount has found damage, and no repair has followed
+LABELED: Final = 0x2  # COMPATIBLE: the device has had the label (label.py)
 FEATURES_READ_ONLY: Final = 0
 FEATURES_INCOMPATIBLE: Final = 0x1  # EXTENTS_EXHASH_CLUSTERS: the format of version 1
 UNDER_REPAIR: Final = 0x2  # INCOMPATIBLE: fsck changes the filesystem, so only fsck may use it

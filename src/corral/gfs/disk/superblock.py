@@ -88,9 +88,9 @@ class Superblock(msgspec.Struct, frozen=True):
     def is_damaged(self) -> bool:
         return bool(self.compatible & fmt.DAMAGED)
 
-    def marked(self) -> "Superblock":
-        """Returns this superblock with the bit DAMAGED."""
-        return msgspec.structs.replace(self, compatible=self.compatible | fmt.DAMAGED)
+    def marked(self, bit: int = fmt.DAMAGED) -> "Superblock":
+        """Returns this superblock with a COMPATIBLE bit."""
+        return msgspec.structs.replace(self, compatible=self.compatible | bit)
 
     def is_of(self, other: "Superblock") -> bool:
         """Returns whether both are versions of one superblock."""

@@ -13,6 +13,7 @@ from corral.base.world import Buffer, Disk
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.device import Device
 from corral.gfs.disk.format import BLOCK, HEADER_SIZE, SUPERBLOCK_AT, BlockDamaged
+from corral.gfs.disk.label import LABEL
 from corral.gfs.disk.overlay import DiskWrapper
 from corral.gfs.journal.ring import Ring
 from corral.gfs.tools.disguise import Disguise
@@ -64,6 +65,8 @@ async def dump(means: Means, disk: Disk, out: IO[bytes], *, keeps_names: bool, c
     dumper = _Dumper(device, repair, Disguise(means.world.random_bytes(16), keeps_names=keeps_names))
     out.write(MAGIC + _NUMBER.pack(device.blocks))
     count = 0
+    if not located.is_overwritten:  # Otherwise the first block has data of another program.
+        out.write(_RECORD.pack(0, _CONTENT) + LABEL)
     for ring in repair.rings_found.values():
         async for number, block in dumper.journal(ring):
             recorder.rows[number // ROW] = recorder.rows.get(number // ROW, 0) & ~(1 << number % ROW)

@@ -5,6 +5,8 @@ from collections.abc import Iterator
 from errno import EINVAL, ENOSPC
 from typing import Final, NamedTuple, final
 
+import msgspec
+
 from corral.base.world import Disk, World
 from corral.gfs.cache.inode import S_IFDIR, S_IFREG, Inode
 from corral.gfs.disk import format as fmt
@@ -13,6 +15,7 @@ from corral.gfs.disk.directory import Directory
 from corral.gfs.disk.extent import ExtentTree
 from corral.gfs.disk.format import BLOCK, CLAIM_AT, SUPERBLOCK_AT
 from corral.gfs.disk.grown import Entry, bitmaps_for
+from corral.gfs.disk.label import FIRST_BLOCKS, first_blocks
 from corral.gfs.disk.meta import Meta
 from corral.gfs.disk.rgrp import Rgrp
 from corral.gfs.disk.superblock import Superblock, lock_table
@@ -20,7 +23,6 @@ from corral.gfs.journal.replay import clean_header
 from corral.gfs.journal.ring import Ring
 from corral.gfs.locking.glock import INODE, RGRP, Glock
 from corral.gfs.tools.claim import Claim
-from corral.gfs.tools.label import FIRST_BLOCKS, first_blocks
 
 JOURNAL_LEAST: Final = 64  # blocks
 JOURNAL_MIN: Final = 256  # blocks: 1 MiB, unless asked for less
@@ -201,6 +203,7 @@ async def format(
         await claim.take()
     head = first_blocks(await device.read(0, FIRST_BLOCKS))
     if head is not None:
+        superblock = msgspec.structs.replace(superblock, compatible=superblock.compatible | fmt.LABELED)
         end = SUPERBLOCK_AT if claim is None else CLAIM_AT  # the claim writes zeros at its end
         head += [fmt.ZERO_BLOCK] * (end - len(head))
     await _write(device, builder, superblock, rings, head)

@@ -12,12 +12,20 @@ from corral.gfs.cache.system import read_master, ring_of
 from corral.gfs.disk import identity
 from corral.gfs.disk.device import Device
 from corral.gfs.disk.format import BLOCK, IDENTITY_AT, SUPERBLOCK_AT, BlockDamaged
+from corral.gfs.disk.label import (
+    FIRST_BLOCKS,
+    first_blocks,
+    has_label,
+    has_other_data,
+    has_partitions,
+    is_replaced,
+    partitions_end,
+)
 from corral.gfs.disk.superblock import TABLE_SIZE, MountRefused, Superblock, lock_table
 from corral.gfs.disk.superblock import read as read_superblock
 from corral.gfs.journal.replay import scan, write_clean_header
 from corral.gfs.mount import mount
 from corral.gfs.tools.claim import Claim
-from corral.gfs.tools.label import FIRST_BLOCKS, first_blocks, has_label, has_other_data, has_partitions, partitions_end
 from corral.gfs.volume import VolumeOptions
 
 
@@ -33,10 +41,12 @@ async def add_label(world: World, disk: Disk, *, overwrite: bool) -> bool:
     in the first blocks. It needs no claim, because no mount uses these blocks and all commands write the same bytes
     there. Raises MountRefused, and OSError: EEXIST if the first blocks must stay as they are."""
     device = Device(world, disk)
-    _, problems = await read_superblock(device)
+    superblock, problems = await read_superblock(device)
     if problems:  # The copy at the end outlives the mkfs of most other filesystems.
         raise MountRefused(f"{problems[0]}; run `corral gfs fsck` first")
     head = await device.read(0, FIRST_BLOCKS)
+    if is_replaced(head, superblock):
+        raise MountRefused("another program has overwritten its label, and perhaps files; run `corral gfs fsck`")
     wanted = first_blocks(head)
     if wanted is None:
         raise OSError(EEXIST, "it has a partition table; if no program uses its partitions, remove it with wipefs")

@@ -14,7 +14,7 @@ from corral.cli.main import main
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.format import BLOCK, IDENTITY_AT, SECTOR, SUPERBLOCK_AT
 from corral.gfs.disk.identity import cluster_in, record
-from corral.gfs.tools.label import LABEL
+from corral.gfs.disk.label import LABEL
 from corral.mount import images
 from corral.real.disk import claim
 from corral.real.disk.device import RealDisk

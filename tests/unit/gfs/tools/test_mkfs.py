@@ -2,8 +2,9 @@
 
 import pytest
 
+from corral.gfs.disk import label
 from corral.gfs.disk.format import SUPERBLOCK_AT
-from corral.gfs.tools import label, mkfs
+from corral.gfs.tools import mkfs
 from tests.support.gfs.mounted import Mounted
 from tests.support.gfs.world import BLOCK, MemoryDisk, World
 from tests.support.plants.beside import caught_by

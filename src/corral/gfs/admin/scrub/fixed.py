@@ -1,15 +1,17 @@
-"""Checks the blocks that belong to no part: the superblock and its copies, the rindex and the rings of the journals."""
+"""Checks the blocks that belong to no part: the label, the superblocks, the rindex and the rings of the journals."""
 
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from typing import Final
 
 from corral.api.scrubs import Finding
-from corral.gfs.admin.scrub.holder import check_superblock, confirm_locks, may_rewrite
+from corral.gfs.admin.scrub.holder import check_superblock, confirm_locks, is_overwritten, may_rewrite
 from corral.gfs.admin.scrub.parts import read_disk
 from corral.gfs.admin.scrub.survey import Survey
+from corral.gfs.admin.verdict import Verdict
 from corral.gfs.cache.system import read_rindex_entries, ring_of
 from corral.gfs.disk import format as fmt
+from corral.gfs.disk import label
 from corral.gfs.disk.format import BlockDamaged
 from corral.gfs.journal.replay import JournalDamaged
 from corral.gfs.journal.ring import Ring
@@ -19,6 +21,22 @@ from corral.gfs.volume import Volume
 
 PIECE: Final = 64  # So many blocks of a journal are read together.
 PIECE_COST: Final = 2  # Such a read counts as so many blocks, because it needs no decoding.
+
+
+async def check_label(survey: Survey, superblocks: Superblocks) -> list[Finding]:
+    """Reports an overwritten device (GFS-146). It records a label that the superblock does not know yet, because
+    `tune --label` and earlier versions do not."""
+    volume = survey.volume
+    if await is_overwritten(volume) and await is_overwritten(volume):  # The second read excludes a bad transfer.
+        return [
+            Finding("damaged", 0, "label: another program has written to this device; any file may have wrong bytes")
+        ]
+    if survey.rewrite and not volume.superblock.compatible & fmt.LABELED:
+        with suppress(BlockDamaged):
+            head = await read_disk(volume, 0, label.FIRST_BLOCKS)
+            if label.has_label(head) and not label.has_other_data(head):
+                await to_its_end(volume.world, Verdict(superblocks).record(fmt.LABELED), "gfs: record the label")
+    return []
 
 
 async def check_superblocks(survey: Survey, superblocks: Superblocks) -> list[Finding]:

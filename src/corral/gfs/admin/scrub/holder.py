@@ -14,6 +14,7 @@ from typing import Final, final
 from corral.gfs.admin.scrub.parts import FILE, GROUP, Outcome, Part, Walk, read_disk
 from corral.gfs.cache.inode import Inode
 from corral.gfs.disk import format as fmt
+from corral.gfs.disk import label
 from corral.gfs.disk.family import Family
 from corral.gfs.disk.format import BlockDamaged
 from corral.gfs.disk.meta import Meta
@@ -36,13 +37,23 @@ async def check_superblock(volume: Volume, number: int) -> None:
         raise BlockDamaged(number, "belongs to another filesystem")
 
 
+async def is_overwritten(volume: Volume) -> bool:
+    """Returns whether another program has replaced the label, or has put a partition table over the last superblock."""
+    with suppress(BlockDamaged):
+        if label.is_replaced(await read_disk(volume, 0, label.FIRST_BLOCKS), volume.superblock):
+            return True
+    with suppress(BlockDamaged):
+        return label.has_backup_table(await read_disk(volume, volume.superblock.copy_1))
+    return False
+
+
 async def may_rewrite(volume: Volume) -> bool:
     """Returns False if another program may have taken the disk, whose blocks a rewrite would destroy (GFS-122)."""
     try:
         await check_superblock(volume, fmt.SUPERBLOCK_AT)
     except BlockDamaged:
         return False
-    return not volume.options.read_only
+    return not volume.options.read_only and not await is_overwritten(volume)
 
 
 async def confirm_locks(volume: Volume) -> None:

@@ -48,7 +48,8 @@ class Run:
     async def complete(self, dinodes: int) -> LastScrub:
         """Checks everything. `dinodes` is their estimated number. Raises OSError."""
         volume, survey, progress = self._volume, self._survey, self._progress
-        for finding in await fixed.check_superblocks(survey, self._superblocks):
+        findings = await fixed.check_superblocks(survey, self._superblocks)
+        for finding in findings + await fixed.check_label(survey, self._superblocks):
             self._report(finding)
         with suppress(BlockDamaged, OSError):  # Another node may have added journals.
             self._system = await read_master(volume.device, volume.superblock)

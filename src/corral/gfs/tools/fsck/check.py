@@ -13,15 +13,15 @@ from typing import IO, Final, Protocol, final, runtime_checkable
 
 from corral.base.world import Disk, World
 from corral.gfs.disk import format as fmt
+from corral.gfs.disk import label
 from corral.gfs.disk.device import Device
 from corral.gfs.disk.format import BLOCK, CLAIM_AT, SUPERBLOCK_AT
 from corral.gfs.disk.identity import cluster_in
 from corral.gfs.disk.owner import new_ticket
 from corral.gfs.disk.superblock import Superblock
-from corral.gfs.tools import label
 from corral.gfs.tools.fsck import apply
 from corral.gfs.tools.fsck.findings import Finding, Findings, Progress, Report, Scratch
-from corral.gfs.tools.fsck.locate import NO_CHOICE, Choice, Located, locate
+from corral.gfs.tools.fsck.locate import NO_CHOICE, Choice, Located, is_overwritten, locate
 from corral.gfs.tools.fsck.paths import path_of, places_of
 from corral.gfs.tools.fsck.replay import UNCLEAN
 from corral.gfs.tools.fsck.survey import Unrepairable
@@ -130,11 +130,13 @@ class _Run:
         return repair
 
     async def _relabel(self, repair: Repair) -> None:
-        """Removes the signature of the program that has overwritten the superblock, so that no host mounts that."""
+        """Removes the signature of the program that has overwritten the device, so that no host mounts that."""
         head = bytes(await self.device.read(0, HEAD[0]))
-        for number, block in enumerate(label.first_blocks(head) or ()):
+        was_labeled = bool(repair.superblock.compatible & fmt.LABELED)
+        for number, block in enumerate(label.first_blocks(head, was_labeled=was_labeled) or ()):
             if block != head[number * BLOCK : (number + 1) * BLOCK]:
                 repair.repaired.put(number, block)
+                repair.last.add(number)
 
     async def _tell(self, repair: Repair, *, repairs: bool) -> Report:
         report, findings = repair.report, repair.findings
@@ -206,7 +208,7 @@ class _Run:
             undo.cut_torn_end()
             await undo.restore(device)
             old = undo.old(SUPERBLOCK_AT) or fmt.ZERO_BLOCK
-            located = located._replace(is_overwritten=fmt.HEADER.unpack_from(old)[0] != fmt.MAGIC)
+            located = located._replace(is_overwritten=await is_overwritten(device, superblock, old))
         return undo, located
 
     def _new_undo(self, file: UndoFile, begun: Begun, head: list[bytearray]) -> Undo:

@@ -18,6 +18,7 @@ from corral.base.text import printable
 from corral.base.time import SECOND
 from corral.gfs.cache.system import JOURNALS_MAX
 from corral.gfs.disk import format as fmt
+from corral.gfs.disk import label
 from corral.gfs.disk.device import Device
 from corral.gfs.disk.format import BLOCK, CLUSTER, SUPERBLOCK_AT, BlockDamaged
 from corral.gfs.disk.superblock import MountRefused, Superblock, lock_table, parse
@@ -44,7 +45,7 @@ NO_CHOICE: Final = Choice()
 
 class Located(NamedTuple):
     """The superblock that was found. `problem` describes the damage of block 16, if it has any. `is_overwritten` means
-    that another program has written there."""
+    that another program has written over a superblock or the label."""
 
     superblock: Superblock
     problem: str
@@ -157,8 +158,16 @@ async def locate(device: Device, choice: Choice, progress: Progress, is_empty: I
     problem = search.problems.get(SUPERBLOCK_AT, "")
     if not problem and found.get(SUPERBLOCK_AT) != superblock:
         problem = "is outdated, or differs from both copies"
-    head = await device.read(SUPERBLOCK_AT)
-    return Located(superblock, problem, is_overwritten=fmt.HEADER.unpack_from(head)[0] != fmt.MAGIC)
+    return Located(
+        superblock, problem, await is_overwritten(device, superblock, bytes(await device.read(SUPERBLOCK_AT)))
+    )
+
+
+async def is_overwritten(device: Device, superblock: Superblock, first: bytes) -> bool:
+    """`first` is the content of block 16. The last copy is a witness too, because a GPT has its backup there."""
+    head, last = await device.read(0, label.FIRST_BLOCKS), await device.read(superblock.copy_1)
+    is_partitioned = label.has_backup_table(last)
+    return fmt.HEADER.unpack_from(first)[0] != fmt.MAGIC or is_partitioned or label.is_replaced(head, superblock)
 
 
 async def _find(search: _Search, progress: Progress, is_empty: IsEmpty) -> dict[int, Superblock]:

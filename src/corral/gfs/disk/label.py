@@ -5,14 +5,15 @@ the programs that ask libblkid or look for partitions refuse the device. Linux a
 
 The label is the same on every device. Its one entry has the largest possible length, which stands for the whole device,
 so it depends neither on the size of a sector nor on a later grow. No mount writes the first blocks. The last of them
-holds the identity record (disk/identity.py).
+holds the identity record (identity.py).
 """
 
 import struct
 from typing import Final
 
-from corral.gfs.disk.format import BLOCK, IDENTITY_AT, PROOF_AT, SECTOR, ZERO_BLOCK
+from corral.gfs.disk.format import BLOCK, IDENTITY_AT, LABELED, PROOF_AT, SECTOR, ZERO_BLOCK
 from corral.gfs.disk.identity import has_record
+from corral.gfs.disk.superblock import Superblock
 
 FIRST_BLOCKS: Final = PROOF_AT  # the number of blocks before the first one that a mount writes
 
@@ -52,12 +53,25 @@ def has_other_data(head: bytes | bytearray) -> bool:
     return any(head[start:])
 
 
-def first_blocks(head: bytes | bytearray) -> list[bytes] | None:
+def is_replaced(head: bytes | bytearray, superblock: Superblock) -> bool:
+    """Returns whether the first blocks have had the label, and another program has written to them since (GFS-146).
+    wipefs alone does not count, because it changes only two bytes."""
+    is_changed = not head.startswith(LABEL[:_SIGNATURE_AT]) or has_partitions(head) or has_other_data(head)
+    return is_changed and bool(superblock.compatible & LABELED)
+
+
+def first_blocks(head: bytes | bytearray, *, was_labeled: bool = False) -> list[bytes] | None:
     """Returns the blocks that belong at the start of a filesystem: the label, and zeros over the signatures of other
     programs. They end before an identity record. `head` is the present content of FIRST_BLOCKS blocks. Returns None if
-    it contains a partition table of another program, which must stay as it is (GFS-130)."""
+    it contains a partition table of another program, which must stay as it is (GFS-130), unless it has replaced the
+    label."""
     end = IDENTITY_AT if has_record(head) else FIRST_BLOCKS
-    return None if has_partitions(head) else [LABEL] + [ZERO_BLOCK] * (end - 1)
+    return None if has_partitions(head) and not was_labeled else [LABEL] + [ZERO_BLOCK] * (end - 1)
+
+
+def has_backup_table(last: bytes | bytearray) -> bool:
+    """Returns whether the last block of a device has the header of a GPT, in a sector of either size."""
+    return b"EFI PART" in (last[:8], last[-SECTOR:][:8])
 
 
 def partitions_end(head: bytes | bytearray) -> int:
