@@ -3,7 +3,9 @@
 import asyncio
 import gzip
 import os
+import signal
 import stat
+import threading
 import zlib
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -37,7 +39,8 @@ class UndoPath:
     """The undo file of a repair. Its default name has the ticket, so the next repair finds that of an interrupted one.
     `path` is None unless the file exists."""
 
-    def __init__(self, chosen: Path | None = None) -> None:
+    def __init__(self, chosen: Path | None = None, tell: Tell | None = None) -> None:
+        self._tell: Final = tell
         self._chosen: Final = chosen
         self._file: IO[bytes] | None = None
         self.directory: Final = DIRECTORY if chosen is None else chosen.absolute().parent
@@ -64,6 +67,8 @@ class UndoPath:
             advice = "give a place on another disk with --undo FILE"
             raise OSError(EINVAL, f"the undo file {path} cannot be created ({error.strerror}); {advice}") from None
         self.path = path
+        if self._tell is not None:
+            self._tell(f"the undo file is {path}")
         return self._file
 
     def sync(self) -> None:
@@ -131,6 +136,22 @@ def _errors(path: Path, failure: str, directory: Path) -> Iterator[None]:
         raise ClusterError(f"{path} {failure}: {error.strerror or error}{advice}") from None
 
 
+@contextmanager
+def _cancelled_by_signals() -> Iterator[None]:
+    """Lets SIGTERM and the end of a login cancel the running task once, as Ctrl-C does. nohup still has its effect."""
+    loop, task = asyncio.get_running_loop(), asyncio.current_task()
+    assert task is not None
+    wanted = (signal.SIGTERM, signal.SIGHUP) if threading.current_thread() is threading.main_thread() else ()
+    numbers = [number for number in wanted if signal.getsignal(number) == signal.SIG_DFL]
+    for number in numbers:
+        loop.add_signal_handler(number, lambda: task.cancelling() or task.cancel())
+    try:
+        yield
+    finally:
+        for number in numbers:
+            loop.remove_signal_handler(number)
+
+
 def choose(superblock: int | None, table: str) -> Choice:
     """Raises OutOfRange for an impossible name, before a search that may take hours."""
     if table:
@@ -160,10 +181,11 @@ def check(
     undo = undo or UndoPath()
 
     async def work(world: World, disk: Disk, claim: Claim | None) -> Report:
-        return await fsck.check(
-            world, disk, repair=repair, progress=progress, claim=claim or Sole(world, disk), told=told, undo=undo,
-            scratch=scratch, choice=choice,
-        )  # fmt: skip
+        with _cancelled_by_signals():
+            return await fsck.check(
+                world, disk, repair=repair, progress=progress, claim=claim or Sole(world, disk), told=told, undo=undo,
+                scratch=scratch, choice=choice,
+            )  # fmt: skip
 
     async def of_dump() -> Report:
         if repair:
@@ -182,6 +204,9 @@ def check(
             if _is_dump(path):
                 return asyncio.run(of_dump())
             return on_disk(path, work, tell, writes=repair, closes_record=False)
+    except (KeyboardInterrupt, asyncio.CancelledError):
+        state = "is as it was" if undo.path is None else f"needs the same command again, or an undo with {undo.path}"
+        raise ClusterError(f"the {'repair' if repair else 'check'} was interrupted, and {path} {state}") from None
     finally:
         undo.close()
 

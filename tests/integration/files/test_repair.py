@@ -3,14 +3,20 @@
 import gzip
 import json
 import os
+import signal
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
+from corral.gfs.disk.superblock import MountRefused
+from corral.gfs.volume import VolumeOptions
 from corral.localcluster.demo.damage import find_mkfs
+from corral.participant.filesystem.localmount import ReadingMount
 from tests.integration.commands import CORRAL, command
 from tests.support.gfs.mounted import Mounted
+from tests.support.gfs.wrecks import opened
 
 NAME = "a\x1b[2Jb\nc"
 
@@ -48,6 +54,44 @@ def test_a_repair_is_previewed_reported_and_taken_back(image: Path) -> None:
     assert not Path(f"{undo}2").exists()
     command("gfs", "undo-repair", str(image), str(undo))
     assert image.read_bytes() == before
+
+
+INTERRUPTED = """
+import os, sys
+from corral.cli.gfs import fsck
+from corral.cli.main import main
+
+signals = [int(sys.argv.pop())]
+fsck.Stages.__call__ = lambda _, stage, *__: stage == "directories" and signals and os.kill(os.getpid(), signals.pop())
+main()
+"""
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGHUP, signal.SIGKILL], ids=lambda each: each.name)
+def test_an_interrupted_repair_leaves_the_image_as_it_was(image: Path, number: int) -> None:
+    before, undo = image.read_bytes(), image.with_name("undo")
+    argv = ["env", "--default-signal", sys.executable, "-c", INTERRUPTED, "gfs", "fsck", "-y", f"--undo={undo}", image]
+    done = subprocess.run([*argv, str(int(number))], capture_output=True, text=True, check=False)
+    assert f"the undo file is {undo}" in done.stderr
+    if number == signal.SIGKILL:
+        m = opened(image.read_bytes())
+        with pytest.raises(MountRefused, match="undo-repair"):
+            m.mount()
+        m.fs = m.run(ReadingMount(m.world, m.disk, VolumeOptions(read_only=True), exact=False).open(None))
+        assert "directory" in m.ls("/")
+        command("gfs", "undo-repair", str(image), str(undo))
+    else:
+        assert (done.returncode, "is as it was" in done.stderr, undo.exists()) == (1, True, False)
+    assert image.read_bytes() == before
+
+
+def test_a_check_advises_no_repair_of_a_mounted_filesystem(tmp_path: Path) -> None:
+    m = Mounted(4096)
+    m.touch("file")
+    m.sync()
+    (tmp_path / "image").write_bytes(m.disk.content)
+    printed = command("gfs", "fsck", str(tmp_path / "image"), check=False).stdout
+    assert ("still mounted" in printed, "--repair" in printed) == (True, False)
 
 
 def test_a_dump_is_checked_like_its_device(image: Path) -> None:

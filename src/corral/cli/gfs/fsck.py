@@ -59,6 +59,8 @@ def _print_finding(finding: "Finding") -> None:
 
 
 def _outcome(report: "Report", *, repair: bool) -> str:
+    if report.unclean == report.found:
+        return "No damage is found, and no repair is needed: the next mount replays the journals."
     saved = f"keeps {report.inodes} inodes, of which {report.lost_and_found} get a name in lost+found"
     lost = f"; {report.losses} findings are losses" * bool(report.losses)
     others = "Files that the findings cannot name may be affected." if report.unnamed else "The data is not checked."
@@ -85,7 +87,11 @@ def fsck(device: Path, repair: bool, undo: Path | None, superblock: int | None, 
     """Check a filesystem that is mounted on NO node, or a dump. Exit status 1 when a problem remains."""
     from corral.mount import repairs
 
-    file, document, choice = repairs.UndoPath(undo), JsonStream("findings"), repairs.choose(superblock, table)
+    file, document, choice = (
+        repairs.UndoPath(undo, None if as_json else tell),
+        JsonStream("findings"),
+        repairs.choose(superblock, table),
+    )
     report = repairs.check(
         device, tell=tell, repair=repair, progress=Stages(quiet=as_json), undo=file, choice=choice,
         told=document.add if as_json else _print_finding,
@@ -93,6 +99,12 @@ def fsck(device: Path, repair: bool, undo: Path | None, superblock: int | None, 
     if as_json:
         document.end({**msgspec.to_builtins(report), "clean": report.clean, "undo": file.path and str(file.path)})
     else:
+        if report.mounted_by or report.unclean:
+            user = report.mounted_by or "a node"
+            print_lines(
+                f"It is still mounted, or its mount has failed: {user} has not unmounted it. "
+                "While any host has it mounted, findings may be false."
+            )
         if not report.clean and report.repairable:
             print_lines(_outcome(report, repair=repair))
         if file.path is not None:

@@ -92,6 +92,9 @@ class Superblock(msgspec.Struct, frozen=True):
         """Returns this superblock with a COMPATIBLE bit."""
         return msgspec.structs.replace(self, compatible=self.compatible | bit)
 
+    def without_repair(self) -> "Superblock":
+        return msgspec.structs.replace(self, incompatible=self.incompatible & ~fmt.UNDER_REPAIR)
+
     def is_of(self, other: "Superblock") -> bool:
         """Returns whether both are versions of one superblock."""
         return self.uuid == other.uuid and self.created_ns == other.created_ns
@@ -122,7 +125,7 @@ class DeviceTooSmall(MountRefused):
 def parse(block: bytes | bytearray, number: int, device_blocks: int, *, repair: bool = False) -> Superblock:
     """Returns the checked superblock in a block. `repair` accepts a filesystem that is under repair. Raises
     BlockDamaged or MountRefused."""
-    fmt.check(block, fmt.SUPERBLOCK, number)
+    ticket = fmt.check(block, fmt.SUPERBLOCK, number)
     superblock = Superblock(*SUPER.unpack_from(block, fmt.HEADER_SIZE))
     if superblock.version != fmt.VERSION:
         raise MountRefused(
@@ -133,7 +136,8 @@ def parse(block: bytes | bytearray, number: int, device_blocks: int, *, repair: 
     if unknown == fmt.UNDER_REPAIR and not repair:
         raise MountRefused(
             "the filesystem is under repair on some node, or its repair was interrupted: wait for the end of "
-            "`corral gfs fsck --repair`, or run it again"
+            "`corral gfs fsck --repair`, or run it again, or take it back with `corral gfs undo-repair DEVICE FILE`. "
+            f"Unless it was given another name, FILE is /var/tmp/corral-{ticket:016x}.undo on the host of the repair"
         )
     if unknown & ~fmt.UNDER_REPAIR:
         raise MountRefused(

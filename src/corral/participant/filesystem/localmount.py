@@ -19,7 +19,7 @@ from corral.base.errors import ClusterError
 from corral.base.reservations import reserved
 from corral.base.world import Disk, OpenedDisk, World, always
 from corral.gfs.disk.device import Device
-from corral.gfs.disk.format import LOCKS_MAX, PROOF, PROOF_AT
+from corral.gfs.disk.format import LOCKS_MAX, PROOF, PROOF_AT, SUPERBLOCK_AT
 from corral.gfs.disk.overlay import Overlay
 from corral.gfs.disk.owner import LOOK_INTERVAL, Ownership, Writer, new_ticket, read_ticket
 from corral.gfs.disk.superblock import MountRefused
@@ -114,7 +114,10 @@ class ReadingMount:
         """Raises ClusterError with the cause and the next step."""
         world, device = self._world, Device(self._world, self._disk)
         try:
-            superblock, _ = await read_superblock(device)
+            superblock, _ = await read_superblock(device, repair=not self._exact)
+            if superblock.is_under_repair:
+                log.warning("a repair has not ended; if it has begun to write, this mount shows old or wrong data")
+                self._disk.put(SUPERBLOCK_AT, superblock.without_repair().image(SUPERBLOCK_AT))
             signs = await read_signs(device, superblock)
             is_unclean = signs.is_open and not signs.frozen
             if is_unclean and self._exact:

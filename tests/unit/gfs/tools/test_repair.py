@@ -1,5 +1,6 @@
 """The promises of a repair: under random damage, when it is interrupted, and against what must not come back."""
 
+from asyncio import CancelledError
 from errno import EBUSY, EINVAL, EIO, ENOSPC
 from io import BytesIO
 from random import Random
@@ -19,7 +20,7 @@ from corral.gfs.tools.fsck.names import REGULAR, Name
 from tests.support.engines.gfs.crash import crash_image
 from tests.support.gfs import wrecks
 from tests.support.gfs.aged import SUPERUSER, aged, contents, fill
-from tests.support.gfs.mounted import Mounted, fails
+from tests.support.gfs.mounted import Mounted, fails, on_sparse_disk
 from tests.support.gfs.world import BLOCK
 from tests.support.gfs.wrecks import Wreck, opened
 from tests.support.plants.beside import caught_by
@@ -167,6 +168,49 @@ def test_a_full_disk_below_the_undo_file_leaves_the_device_as_it_was(room: int) 
     with fails(ENOSPC):
         repair(m, undo=FullUndo())
     assert m.disk.content == before, "GFS-101"
+
+
+@pytest.mark.parametrize("last", ["unclaimed blocks", "writing"])
+def test_a_cancelled_repair_leaves_the_device_as_it_was(last: str) -> None:
+    m = damaged()
+    before = bytes(m.disk.content)
+
+    def progress(stage: str, done: int, _total: int) -> None:
+        if stage == last and (done or last != "writing"):
+            raise CancelledError
+
+    async def cancelled() -> None:
+        with pytest.raises(CancelledError):
+            await check.check(m.world, m.disk, repair=True, progress=progress)
+
+    m.run(cancelled())
+    assert m.disk.content == before, "GFS-147"
+
+
+@pytest.mark.parametrize("start", [63 * 512, 1 << 20, 3 << 20])
+def test_a_filesystem_behind_a_lost_partition_table_is_shown(start: int) -> None:
+    with pytest.raises(MountRefused, match=f"c:n, .* begins at byte {start}, and has {4096 * BLOCK} bytes"):
+        opened(bytes(start) + Mounted(4096).disk.content + bytes(-start % BLOCK)).check()
+
+
+def test_the_name_is_asked_for_before_a_long_search() -> None:
+    m = on_sparse_disk(5 << 20)
+    m.run(m.fs.destroy())
+    for number in (fmt.SUPERBLOCK_AT, m.volume.superblock.copy_1, m.volume.superblock.copy_2):
+        m.run(m.disk.discard(number * BLOCK, BLOCK))
+    with pytest.raises(MountRefused, match=r"in the usual places.* --table"):
+        m.check()
+
+
+def test_only_the_groups_in_doubt_are_searched() -> None:
+    m, searched = Mounted(8192), set()
+    m.write("image", b"i" * 9 * BLOCK)
+    lost = [number_of(m, "image"), m.volume.rgrps.entry(6)[0]]
+    m.run(m.fs.destroy())
+    for number in lost:
+        m.ruin(number)
+    assert repair(m, progress=lambda stage, _, total: searched.add((stage, total))).repaired
+    assert dict(searched)["unclaimed blocks"] == 1024 + 1 + 9
 
 
 def test_a_device_that_fails_as_a_whole_is_not_taken_for_damage() -> None:
@@ -386,6 +430,12 @@ def test_plant_a_lost_range_is_not_reported(patch: pytest.MonkeyPatch) -> None:
 @caught_by("GFS-105", test_a_dump_has_the_same_findings_and_no_data)
 def test_plant_small_files_stay_in_a_dump(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Disguise, "_payload", lambda _self, block: block[fmt.PAYLOAD_AT :])
+
+
+@caught_by("GFS-147", lambda: test_a_cancelled_repair_leaves_the_device_as_it_was("writing"))
+def test_plant_only_the_mark_is_taken_back(patch: pytest.MonkeyPatch) -> None:
+    take_back = check._Run._take_back
+    patch.setattr(check._Run, "_take_back", lambda self, _undo, *rest: take_back(self, None, *rest))
 
 
 @caught_by("GFS-106", test_a_repair_brings_back_what_is_intact)

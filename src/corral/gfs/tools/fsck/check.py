@@ -3,6 +3,7 @@
 GFS-104  Every loss is reported before the repair writes anything but its mark.
 GFS-145  Each file that damage of the metadata has changed is named, or the report says that files which it cannot name
          may be affected.
+GFS-147  A repair that fails or is cancelled leaves the device as it was, if it can still write to it.
 """
 
 from collections.abc import Awaitable, Callable
@@ -17,7 +18,7 @@ from corral.gfs.disk import label
 from corral.gfs.disk.device import Device
 from corral.gfs.disk.format import BLOCK, CLAIM_AT, SUPERBLOCK_AT
 from corral.gfs.disk.identity import cluster_in
-from corral.gfs.disk.owner import new_ticket
+from corral.gfs.disk.owner import new_ticket, read_record
 from corral.gfs.disk.superblock import Superblock
 from corral.gfs.tools.fsck import apply
 from corral.gfs.tools.fsck.findings import Finding, Findings, Progress, Report, Scratch
@@ -48,6 +49,13 @@ class Sparse(Protocol):
     """A disk that knows where it has only zeros."""
 
     def is_empty(self, first: int, end: int) -> bool: ...
+
+
+@runtime_checkable
+class Queued(Protocol):
+    """A disk whose writes go on when their caller is cancelled."""
+
+    async def wait_quiet(self) -> None: ...
 
 
 @final
@@ -108,7 +116,10 @@ class _Run:
         self._told: Final = told
 
     async def preview(self, located: Located) -> Report:
-        return await self._tell(await self._prepare(located), repairs=False)
+        record = await read_record(self.device, located.superblock.uuid)
+        report = await self._tell(await self._prepare(located), repairs=False)
+        report.mounted_by = str(record.writer) if record.is_open else ""
+        return report
 
     async def _prepare(self, located: Located) -> Repair:
         findings = Findings(self.means.scratch())
@@ -148,6 +159,7 @@ class _Run:
             code = "journal" if noted.code == UNCLEAN else noted.code
             finding = Finding(code, noted.block, noted.message, is_repaired, path_of(noted, places), noted.lost)
             report.found += 1
+            report.unclean += noted.code == UNCLEAN
             report.losses += code in ("inode", "lost data")
             report.unnamed |= noted.is_unnamed
             (self._told or report.findings.append)(finding)
@@ -158,35 +170,48 @@ class _Run:
 
     async def repair(self, located: Located, file: UndoFile) -> Report:
         device, progress = self.device, self.means.progress
-        undo, located = await self._begin(located, file)
-        is_writing = False
+        undo, ticket, is_resumed = await self._begin(located.superblock, file)
+        has_written = is_resumed
         unmarked = undo.old(SUPERBLOCK_AT) or located.superblock.image(SUPERBLOCK_AT)
         try:
+            await device.write(SUPERBLOCK_AT, [marked(located.superblock, ticket)], flush=True)
+            if is_resumed:
+                undo.cut_torn_end()
+                await undo.restore(device)
+                old = undo.old(SUPERBLOCK_AT) or fmt.ZERO_BLOCK
+                located = located._replace(is_overwritten=await is_overwritten(device, located.superblock, old))
             repair = await self._prepare(located)
             report = await self._tell(repair, repairs=True)
             if repair.findings.count and report.repairable:
                 repair.repaired.put(SUPERBLOCK_AT, repair.superblock.image(SUPERBLOCK_AT))
                 await apply.save(repair, undo, device, self.disk, progress)
                 file.sync()
-                is_writing = True
+                has_written = True
                 await apply.write(repair, device, progress)
                 return report
-        except Exception:
-            # The sound part of a failing device must stay accessible. If this fails too, the next repair goes on.
-            with suppress(OSError):
-                if is_writing:
-                    await undo.restore(device)
-                await device.write(SUPERBLOCK_AT, [unmarked], flush=True)
-                file.remove()
+        except GeneratorExit:  # Nothing can be awaited any more.
             raise
-        await device.write(SUPERBLOCK_AT, [unmarked], flush=True)
-        file.remove()
+        except BaseException:
+            # GFS-147. If this fails too, the next repair goes on.
+            with suppress(OSError):
+                await self._take_back(undo if has_written else None, unmarked, file)
+            raise
+        await self._take_back(undo if has_written else None, unmarked, file)
         return report
 
-    async def _begin(self, located: Located, file: UndoFile) -> tuple[Undo, Located]:
-        """Claims the device, and marks its superblock as under repair. After an interrupted repair, it first restores
-        the old blocks from the undo file."""
-        device, superblock = self.device, located.superblock
+    async def _take_back(self, undo: Undo | None, unmarked: bytes, file: UndoFile) -> None:
+        """Restores the blocks in `undo`, and removes the mark."""
+        disk = self.disk.disk
+        if isinstance(disk, Queued):
+            await disk.wait_quiet()
+        if undo is not None:
+            await undo.restore(self.device)
+        await self.device.write(SUPERBLOCK_AT, [unmarked], flush=True)
+        file.remove()
+
+    async def _begin(self, superblock: Superblock, file: UndoFile) -> tuple[Undo, int, bool]:
+        """Claims the device. Returns the undo file, its ticket, and whether it is that of an interrupted repair."""
+        device = self.device
         head = await device.read_blocks(HEAD)
         ticket = ticket_in(bytes(head[-1]))
         earlier = file.open(ticket, resume=True) if ticket else None
@@ -199,17 +224,11 @@ class _Run:
                 await self._claim.take(superblock)
             if await device.read(SUPERBLOCK_AT) != head[-1]:
                 raise OSError(EINVAL, "the superblock has changed since this command began; run it again")
-        except OSError:
+        except BaseException:
             if undo.prepared is None and ticket != ticket_in(bytes(head[-1])):
                 file.remove()
             raise
-        await device.write(SUPERBLOCK_AT, [marked(superblock, ticket)], flush=True)
-        if ticket == ticket_in(bytes(head[-1])):
-            undo.cut_torn_end()
-            await undo.restore(device)
-            old = undo.old(SUPERBLOCK_AT) or fmt.ZERO_BLOCK
-            located = located._replace(is_overwritten=await is_overwritten(device, superblock, old))
-        return undo, located
+        return undo, ticket, ticket == ticket_in(bytes(head[-1]))
 
     def _new_undo(self, file: UndoFile, begun: Begun, head: list[bytearray]) -> Undo:
         opened = file.open(begun.ticket, resume=False)

@@ -43,6 +43,8 @@ class Report(msgspec.Struct):
     lost_and_found: int = 0  # the number of new names in lost+found
     cluster: str = ""  # the uuid of the cluster that has it as a datastore
     unnamed: bool = False  # whether a finding shows that files which it cannot name may be affected
+    unclean: int = 0  # the number of findings that are only journals which need a replay
+    mounted_by: str = ""  # the mount that has not closed the owner record, as a check has found it
 
     @property
     def clean(self) -> bool:

@@ -29,6 +29,8 @@ from corral.gfs.tools.fsck.remains import Remains, is_outvoted, with_lost_grows
 from corral.gfs.tools.fsck.scan import PIECE, metadata_in
 
 PROBES: Final = 256  # places that are read at a time
+SHORT_SEARCH: Final = 1 << 22  # blocks: 16 GiB. A larger device is read as a whole only when no question can follow.
+PARTITION_STARTS: Final = (5, 8, 256, 512, 4096, 8192)  # Programs begin a first partition in one of these blocks.
 
 IsEmpty = Callable[[int, int], bool]  # returns whether the blocks [first, end) are known to be zeros
 
@@ -76,6 +78,7 @@ class _Search:
         self.found: Final[dict[int, Superblock]] = {}
         self.remains: Final = Remains()
         self.problems: Final[dict[int, str]] = {}
+        self.inner = ""  # This has the advice for a filesystem that begins further on.
         self.refusal: MountRefused | None = None  # This comes from a superblock that is sound, but cannot be used.
 
     async def look(self, number: int) -> None:
@@ -113,7 +116,23 @@ class _Search:
             if bitmaps == 1 or stride * 256 < blocks:
                 yield from range(SUPERBLOCK_AT + 1 + bitmaps, blocks // 2 + stride, stride)
 
+    def _note_inner(self, first: int, content: bytearray) -> None:
+        """Looks for the first superblock of a filesystem that begins at another sector."""
+        column, index = content[:: fmt.SECTOR], -1
+        while not self.inner and (index := column.find(fmt.MAGIC & 0xFF, index + 1)) >= 0:
+            at = index * fmt.SECTOR
+            start, block = (first - SUPERBLOCK_AT) * BLOCK + at, content[at : at + BLOCK].ljust(BLOCK, b"\0")
+            with suppress(BlockDamaged, MountRefused):
+                found = parse(block, SUPERBLOCK_AT, self.device.blocks - start // BLOCK, repair=True)
+                self.inner = (start > 0) * (
+                    f"a filesystem ({_describe(found)}) begins at byte {start}, and has {found.blocks * BLOCK} bytes. "
+                    "If that was a partition, create it again at the same place without formatting it, and check that"
+                )
+
     async def probe(self, progress: Progress) -> None:
+        for number in (start + SUPERBLOCK_AT for start in PARTITION_STARTS):
+            if number + 1 < self.device.blocks:
+                self._note_inner(number - 1, await self.device.read(number - 1, 2))
         places = sorted({number for number in self._likely() if number < self.device.blocks})
         for at in range(0, len(places), PROBES):
             progress("likely places of a superblock", at, len(places))
@@ -129,6 +148,7 @@ class _Search:
                 await self._sift(first, await self.device.read(first, min(PIECE, blocks - first)))
 
     async def _sift(self, first: int, content: bytearray) -> None:
+        self._note_inner(first, content)
         for number, kind, block in metadata_in(content, first):
             self.remains.add(number, kind, block)
             if kind == fmt.SUPERBLOCK and number not in self.found:
@@ -148,7 +168,7 @@ async def locate(device: Device, choice: Choice, progress: Progress, is_empty: I
             raise MountRefused(f"block {chosen} has no superblock: it {search.problems.get(chosen, 'is outside')}")
         found = {at: each for at, each in search.found.items() if each.created_ns == search.found[chosen].created_ns}
     else:
-        found = await _find(search, progress, is_empty)
+        found = await _find(search, choice.table, progress, is_empty)
     if not found:
         rebuilt = await _rebuild(search, choice.table)
         return Located(rebuilt, "is lost with both its copies, and is rebuilt", is_overwritten=True)
@@ -170,7 +190,7 @@ async def is_overwritten(device: Device, superblock: Superblock, first: bytes) -
     return fmt.HEADER.unpack_from(first)[0] != fmt.MAGIC or is_partitioned or label.is_replaced(head, superblock)
 
 
-async def _find(search: _Search, progress: Progress, is_empty: IsEmpty) -> dict[int, Superblock]:
+async def _find(search: _Search, table: str, progress: Progress, is_empty: IsEmpty) -> dict[int, Superblock]:
     # The last block counts beside a sound superblock only if it is of the same filesystem, which may have grown.
     made = {each.created_ns for each in (await search.current()).values()}
     await search.look(search.device.blocks - 1)
@@ -178,6 +198,12 @@ async def _find(search: _Search, progress: Progress, is_empty: IsEmpty) -> dict[
     if not is_whole and not await search.current():
         await search.probe(progress)
     if not is_whole and not await search.current() and search.refusal is None:
+        if not table and search.device.blocks > SHORT_SEARCH:
+            raise MountRefused(
+                f"no superblock found in the usual places{f', but {search.inner}' * bool(search.inner)}. fsck can read "
+                "the whole device, which may take hours, and rebuild the superblock if it finds none. For that, give "
+                "the name of the filesystem with --table CLUSTER:NAME"
+            )
         await search.read_all(progress, is_empty)
     found = {at: each for at, each in (await search.current()).items() if not made or each.created_ns in made}
     if not found and (is_whole or not search.remains.are_enough):
@@ -205,6 +231,8 @@ async def _rebuild(search: _Search, table: str) -> Superblock:
         with suppress(BlockDamaged):
             _check_geometry(superblock, SUPERBLOCK_AT)
             return superblock
+    if search.inner:
+        raise MountRefused(f"no superblock found for the whole device, but {search.inner}")
     raise MountRefused(
         "no superblock found in any block, and too little else of a corral filesystem: is this the right device? If "
         "so, restore it from a backup"

@@ -5,8 +5,6 @@ GFS-100  A repair writes nothing but its mark before a check of its result has f
 
 from typing import Final, NamedTuple, final
 
-import msgspec
-
 from corral.base.world import World
 from corral.gfs.cache.system import saved_master
 from corral.gfs.disk import format as fmt
@@ -65,7 +63,7 @@ class Repair:
     def __init__(self, means: Means, disk: Readable, superblock: Superblock, findings: Findings) -> None:
         self._means: Final = means
         self._disk: Final = disk
-        self.superblock = msgspec.structs.replace(superblock, incompatible=superblock.incompatible & ~fmt.UNDER_REPAIR)
+        self.superblock = superblock.without_repair()
         self.findings: Final = findings
         self.report: Final = Report()
         self.replayed: Final = Overlay(disk, means.scratch())
