@@ -4,6 +4,7 @@ import tarfile
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from inspect import isfunction
 from pathlib import Path
 from random import Random
@@ -78,6 +79,13 @@ def clone(m: Mounted, source: str, target: str) -> None:
     finally:
         m.close(reader)
         m.close(writer)
+
+
+def share(m: Mounted, source: str, target: str) -> None:
+    """Clones a file that may be too small for `clone`."""
+    m.run(m.fs.enable_clones())
+    m.fs.clones.least = BLOCK
+    clone(m, source, target)
 
 
 def fallocate(m: Mounted, path: str, first: int, count: int, mode: int = 0) -> None:
@@ -224,8 +232,8 @@ class _Life:
         self.m.run(self.m.fs.setxattr(ino, ACCESS, acl_of(0o664), 0, ME))
         self.m.run(self.m.fs.setattr(ino, Changes(uid=self.rng.randrange(1000, 1003)), None, SUPERUSER))
 
-    def clone(self) -> None:
-        clone(self.m, source := self.rng.choice(self.files), path := self.name())
+    def clone(self, how=clone) -> None:
+        how(self.m, source := self.rng.choice(self.files), path := self.name())
         self.texts_of(path).update(self.texts_of(source))
         self.files.append(path)
 
@@ -257,7 +265,8 @@ def unmarked_nodes(is_released: bool = True) -> Iterator[None]:
 
 def _run_guests(m: Mounted, rng: Random, life: _Life, upgrade: int, *, is_released: bool) -> None:
     """Guests change their images on one node after the other. The nodes have this version from turn `upgrade` on."""
-    life.steps = [life.replace, life.trim, life.trim, life.sparse, life.large, life.change, life.remove, life.steps[-1]]
+    shares = [partial(life.clone, share)] * 2 * (life.clone in life.steps)
+    life.steps = [life.replace, life.trim, life.trim, life.sparse, life.large, life.change, life.remove, *shares]
     for turn in range(5):
         with unmarked_nodes(turn < upgrade):
             m.run(m.fs.destroy())

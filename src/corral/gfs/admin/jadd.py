@@ -19,6 +19,7 @@ import msgspec
 
 from corral.api.gfs import Caller
 from corral.base.time import MILLISECOND
+from corral.gfs.admin.scrub.holder import is_overwritten
 from corral.gfs.cache.inode import S_IFDIR, S_IFREG, Inode
 from corral.gfs.cache.system import JOURNALS_MAX, read_master, ring_of
 from corral.gfs.disk import format as fmt
@@ -106,7 +107,7 @@ class Journals:
         an interrupted grow. Each recovery calls this."""
         volume = self.volume
         named = b"journal%d" % volume.superblock.journals in volume.system
-        if not named and await self.superblocks.is_copied():
+        if not named and (await self.superblocks.is_copied() or await is_overwritten(volume)):  # GFS-146
             return
         master = await volume.hold_named(volume.superblock.master, 0, EX)
         try:

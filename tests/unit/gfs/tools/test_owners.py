@@ -7,7 +7,7 @@ import pytest
 from corral.api.gfs import FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE
 from corral.gfs.disk import format as fmt
 from corral.gfs.tools.fsck.findings import Report
-from tests.support.gfs.aged import clone, contents, fallocate, fill, unmarked_nodes
+from tests.support.gfs.aged import contents, fallocate, fill, share, unmarked_nodes
 from tests.support.gfs.mounted import Mounted, fails
 from tests.support.gfs.world import BLOCK
 
@@ -51,7 +51,7 @@ class Lun(Mounted):
     def repaired(self, blocks: dict[int, bytes]) -> tuple[Report, dict[str, bytes]]:
         self.harm(blocks)
         report = self.check(repair=True)
-        assert report.repaired
+        assert report.repaired, report.findings[-1].message
         self.mount()
         return report, {path: content for path, (_, content) in contents(self).items() if content is not None}
 
@@ -112,10 +112,10 @@ def test_an_old_version_brings_no_data_of_the_next_owner(damage: str, other: str
     m = Lun()
     m.write("image", b"A" * 20 * BLOCK)
     if is_shared:
-        clone(m, "image", "snapshot")
+        share(m, "image", "snapshot")
         m.rm("snapshot")
     m.touch("other")
-    m.write("room", bytes(30 * BLOCK))
+    m.write("room", b"r" * 30 * BLOCK)
     m.run(m.fs.destroy())
     m.mount(slot=1)
     number, second = m.number("image"), m.number("other")
@@ -126,7 +126,7 @@ def test_an_old_version_brings_no_data_of_the_next_owner(damage: str, other: str
     m.rm("room")
     m.sync()
     if is_shared:
-        clone(m, "other", "copy")
+        share(m, "other", "copy")
     for name in ["other", *["copy"] * is_shared] if other == "removed" else ():
         m.rm(name)
     m.forget()
