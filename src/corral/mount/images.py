@@ -15,8 +15,11 @@ from corral.base.errors import ClusterError
 from corral.base.reservations import reserved
 from corral.base.time import SECOND
 from corral.base.world import Disk, World
+from corral.gfs.disk import hold
+from corral.gfs.disk.device import Device
 from corral.gfs.disk.overlay import Overlay
 from corral.gfs.disk.superblock import MountRefused
+from corral.gfs.disk.superblock import read as read_superblock
 from corral.gfs.journal.replay import JournalDamaged
 from corral.gfs.tools import grow as growing
 from corral.gfs.tools import tune as tuning
@@ -165,6 +168,26 @@ class Reserved(ClusterError):
     """A device refuses the writes of this host, which has no key there."""
 
 
+async def _briefly(work: Callable[[World], Coroutine[Any, Any, None]]) -> None:
+    world = RealWorld("/nonexistent")
+    try:
+        await asyncio.wait_for(work(world), IDENTITY_SECONDS)
+    finally:
+        with suppress(TimeoutError):  # Only the storage can end a transfer that hangs.
+            await asyncio.wait_for(world.close(), IDENTITY_SECONDS / 10)
+
+
+def release(path: Path) -> None:
+    """Ends the hold after a repair, if this host can write to the device. Otherwise the mounts go on reporting it."""
+
+    async def work(world: World) -> None:
+        device = Device(world, await world.disk(str(path)))
+        await hold.release(device, (await read_superblock(device))[0])
+
+    with suppress(MountRefused, OSError):
+        asyncio.run(_briefly(work))
+
+
 def set_cluster(path: Path, cluster: str) -> None:
     """Records on a filesystem, which may be mounted, that it is a datastore of the cluster with this uuid. An empty
     `cluster` removes the record. It waits at most IDENTITY_SECONDS for the device. Raises ClusterError."""
@@ -172,17 +195,9 @@ def set_cluster(path: Path, cluster: str) -> None:
     async def work(world: World) -> None:
         await tuning.set_cluster(world, await world.disk(str(path)), cluster)
 
-    async def body() -> None:
-        world = RealWorld("/nonexistent")
-        try:
-            await asyncio.wait_for(work(world), IDENTITY_SECONDS)
-        finally:
-            with suppress(TimeoutError):  # Only the storage can end a transfer that hangs.
-                await asyncio.wait_for(world.close(), IDENTITY_SECONDS / 10)
-
     failure = ClusterError
     try:
-        asyncio.run(body())
+        asyncio.run(_briefly(work))
         return
     except MountRefused as error:
         reason = str(error)

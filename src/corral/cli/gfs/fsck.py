@@ -110,6 +110,8 @@ def fsck(device: Path, repair: bool, undo: Path | None, superblock: int | None, 
         if file.path is not None:
             command = shell_words(["corral", "gfs", "undo-repair", str(device), str(file.path)])
             print_lines(f"Until the next mount that writes, this takes the repair back: {command}")
+            if report.found:
+                print_lines("No host mounts it by itself before `corral datastore start NAME`, or a mount by hand.")
         if report.cluster:
             print_lines(f"It is a datastore of the cluster {report.cluster}.")
         print_lines(repairs.summary(report))

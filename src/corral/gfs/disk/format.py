@@ -46,6 +46,7 @@ QUOTA_BLOCK: Final = 18
 FAMILY: Final = 20
 COUNT_NODE: Final = 21
 IDENTITY: Final = 22
+HOLD: Final = 23
 TYPE_NAMES: Final = {
     SUPERBLOCK: "superblock",
     RGRP: "resource group",
@@ -68,6 +69,7 @@ TYPE_NAMES: Final = {
     FAMILY: "family",
     COUNT_NODE: "count node",
     IDENTITY: "identity record",
+    HOLD: "hold",
 }
 
 # Block states in a resource group's bitmap: two bits, four blocks a byte, lowest bits first.

@@ -14,9 +14,9 @@ from typing import IO, Final, Protocol, final, runtime_checkable
 
 from corral.base.world import Disk, World
 from corral.gfs.disk import format as fmt
-from corral.gfs.disk import label
+from corral.gfs.disk import hold, label
 from corral.gfs.disk.device import Device
-from corral.gfs.disk.format import BLOCK, CLAIM_AT, SUPERBLOCK_AT
+from corral.gfs.disk.format import BLOCK, CANDIDATE_AT, CLAIM_AT, SUPERBLOCK_AT
 from corral.gfs.disk.identity import cluster_in
 from corral.gfs.disk.owner import new_ticket, read_record
 from corral.gfs.disk.superblock import Superblock
@@ -184,6 +184,8 @@ class _Run:
             report = await self._tell(repair, repairs=True)
             if repair.findings.count and report.repairable:
                 repair.repaired.put(SUPERBLOCK_AT, repair.superblock.image(SUPERBLOCK_AT))
+                if report.found:
+                    repair.repaired.put(CANDIDATE_AT, hold.block_for(repair.superblock))
                 await apply.save(repair, undo, device, self.disk, progress)
                 file.sync()
                 has_written = True
@@ -206,6 +208,7 @@ class _Run:
             await disk.wait_quiet()
         if undo is not None:
             await undo.restore(self.device)
+            await self.device.write(CANDIDATE_AT, [undo.old(CANDIDATE_AT) or fmt.ZERO_BLOCK])
         await self.device.write(SUPERBLOCK_AT, [unmarked], flush=True)
         file.remove()
 
