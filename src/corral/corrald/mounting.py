@@ -24,6 +24,7 @@ from corral.real.proc import scopes
 
 # The environment variables with these prefixes belong to corrald's unit, so the mount does not inherit them.
 OF_THE_UNIT: Final = ("NOTIFY_SOCKET", "WATCHDOG_", "JOURNAL_STREAM", "INVOCATION_ID")
+AUTOMATIC: Final = {"CORRAL_MOUNT_AUTOMATIC": "1"}  # mount/callers.py reads it.
 FOLLOW: Final = '{"name": "datastores"}'  # This step makes the host agree with the configuration.
 
 log = logging.getLogger("corral")
@@ -94,7 +95,7 @@ async def _run_module(module: str, *arguments: str) -> str:
         process = await asyncio.create_subprocess_exec(
             *scope, sys.executable, "-m", module, *arguments,
             stdin=asyncio.subprocess.DEVNULL, stdout=asyncio.subprocess.DEVNULL, stderr=asyncio.subprocess.PIPE,
-            env={name: value for name, value in os.environ.items() if not name.startswith(OF_THE_UNIT)},
+            env={name: value for name, value in os.environ.items() if not name.startswith(OF_THE_UNIT)} | AUTOMATIC,
             cwd="/", start_new_session=True,
         )  # fmt: skip
         last = (await process.communicate())[1].decode(errors="replace").strip().rpartition("\n")[2]

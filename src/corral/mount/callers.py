@@ -22,7 +22,17 @@ CALLERS_MAX: Final = 16
 # dead mount that it must replace.
 DEVICE_NAME: Final = "CORRAL_MOUNT_DEVICE_NAME"
 REPLACES: Final = "CORRAL_MOUNT_REPLACES"
+AUTOMATIC: Final = "CORRAL_MOUNT_AUTOMATIC"  # A program that mounts without an operator sets this to 1.
 FSTAB: Final = Path("/etc/fstab")
+CGROUP: Final = Path("/proc/self/cgroup")
+
+
+def is_automatic() -> bool:
+    """Returns whether corrald, Pacemaker or a mount unit of systemd has started this process (GFS-148)."""
+    with contextlib.suppress(OSError):
+        if any(line.endswith(b".mount") for line in CGROUP.read_bytes().splitlines()):
+            return True
+    return os.environ.get(AUTOMATIC) == "1"
 
 
 def given_name(device: str) -> str:

@@ -18,6 +18,7 @@ from corral.base.world import ProcessId
 from corral.fuse.mounting import is_dead
 from corral.fuse.mounttable import SUBTYPE, is_mounted, mounted_at, namespaces_with
 from corral.fuse.restart.waiting import waits_at
+from corral.gfs.disk.hold import HELD
 from corral.ipc.answers import MEMBERSHIP
 from corral.ipc.restart import WaitingMount
 from corral.mount import callers, processes, servers
@@ -196,6 +197,7 @@ def mount_in_background(
     log = log_of(participants, mountpoint)
     name = name or callers.given_name(str(device))
     enter = [*_scope(progress), "env", f"{callers.DEVICE_NAME}={name}", f"{callers.REPLACES}={replaces}"]
+    enter += [f"{callers.AUTOMATIC}=1"] * callers.is_automatic()  # Its scope no longer shows the unit.
     with processes.alone(log):
         refuse_used(mountpoint)  # again, because another command may have mounted it in the meantime
         end_left_behind(socket, participants, device, progress)
@@ -282,8 +284,14 @@ def await_waiting(socket: str, device: Path, mountpoint: Path, options: str, pro
         return False
     progress(first.sentence())
     ended = first.attempts - bool(first.starting)
+    may_release = not callers.is_automatic()
     deadline = time.monotonic() + START_SECONDS
     while (waiting := servers.waiting_at(mounted)) is not None:
+        if may_release and HELD in waiting.error:
+            from corral.mount import images
+
+            images.release(device)
+            may_release, ended, deadline = False, waiting.attempts, deadline + START_SECONDS
         if answer_to(MEMBERSHIP, socket).waits_for:
             deadline = time.monotonic() + START_SECONDS
         if (waiting.attempts > ended and not waiting.starting) or time.monotonic() > deadline:

@@ -140,7 +140,8 @@ async def serve(
     volume_options = _volume_options(options, withdrawn)
     continues = succession is not None and succession.is_planned
     is_here, is_its_device = partial(is_place_of, socket, mountpoint), partial(is_device_of, device)
-    datastore = DatastoreCheck(participant, is_here, is_its_device, continues=continues)
+    is_automatic = succession is not None or callers.is_automatic()
+    datastore = DatastoreCheck(participant, is_here, is_its_device, continues=continues, is_automatic=is_automatic)
     native = NativeMount(
         world, participant, disk, volume_options, succeeds=succession is not None, lockproto=options.lockproto,
         datastore=datastore,

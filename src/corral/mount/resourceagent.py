@@ -38,6 +38,7 @@ start() {
     is_mounted && umount -l "$directory"  # a mount whose process has ended
     if [ -n "$unit" ]; then systemctl start "$unit" || return 1; fi
     export CORRAL_MOUNT_CALLERS=$$  # nothing is mounted after this script was killed
+    export CORRAL_MOUNT_AUTOMATIC=1  # after a repair, an operator mounts first
     # Pacemaker decides where a failed mount starts again, so corrald must not.
     mkdir -p "$directory" && mount -t corral -o "noautoremount${options:+,$options}" "$device" "$directory" || return 1
 }

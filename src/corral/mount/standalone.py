@@ -12,6 +12,7 @@ from corral.api.lockproto import gives_of
 from corral.base.errors import ClusterError
 from corral.gfs.disk.owner import HOST_SIZE, Writer
 from corral.gfs.volume import VolumeOptions
+from corral.mount.callers import is_automatic
 from corral.mount.options import MountOptions
 from corral.participant.filesystem.localmount import LEFT_OUT, LocalMount, ReadingMount
 from corral.real.disk.device import RealDisk, is_read_only, may_be_shared
@@ -40,7 +41,7 @@ async def open_mount(
     if not options.recovery or is_read_only(device):
         return ReadingMount(world, await world.disk(device, read_only=True), volume, exact=options.recovery), None
     disk = await world.disk(device, shared=may_be_shared(device), alone=True)
-    return LocalMount(world, disk, volume, _this_mount(device), device), disk
+    return LocalMount(world, disk, volume, _this_mount(device), device, is_automatic=is_automatic()), disk
 
 
 def _this_mount(device: str) -> Writer:

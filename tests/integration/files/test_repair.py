@@ -1,5 +1,6 @@
 """The commands around a repair, on real images: its report, its undo file, a dump, and `corral demo --damage`."""
 
+import asyncio
 import gzip
 import json
 import os
@@ -10,10 +11,14 @@ from pathlib import Path
 
 import pytest
 
+from corral.base.errors import ClusterError
 from corral.gfs.disk.superblock import MountRefused
 from corral.gfs.volume import VolumeOptions
 from corral.localcluster.demo.damage import find_mkfs
+from corral.mount import callers, images, repairs, standalone
+from corral.mount.options import MountOptions
 from corral.participant.filesystem.localmount import ReadingMount
+from corral.real.world import RealWorld
 from tests.integration.commands import CORRAL, command
 from tests.support.gfs.mounted import Mounted
 from tests.support.gfs.wrecks import opened
@@ -92,6 +97,27 @@ def test_a_check_advises_no_repair_of_a_mounted_filesystem(tmp_path: Path) -> No
     (tmp_path / "image").write_bytes(m.disk.content)
     printed = command("gfs", "fsck", str(tmp_path / "image"), check=False).stdout
     assert ("still mounted" in printed, "--repair" in printed) == (True, False)
+
+
+def test_a_boot_mounts_a_repaired_image_only_after_its_release(image: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def boot() -> None:
+        world = RealWorld("/nonexistent")
+        try:
+            mount, _ = await standalone.open_mount(world, str(image), MountOptions(), VolumeOptions())
+            await mount.open(None)
+            await mount.close()
+        finally:
+            await world.close()
+
+    monkeypatch.setattr(callers, "CGROUP", image.with_name("cgroup"))
+    callers.CGROUP.write_text("0::/system.slice/srv-data.mount\n")
+    repairs.check(image, tell=print, repair=True, undo=repairs.UndoPath(image.with_name("undo")))
+    repaired = image.read_bytes()
+    with pytest.raises(ClusterError, match="waits for an operator"):
+        asyncio.run(boot())
+    assert image.read_bytes() == repaired, "GFS-148"
+    images.release(image)
+    asyncio.run(boot())
 
 
 def test_a_dump_is_checked_like_its_device(image: Path) -> None:

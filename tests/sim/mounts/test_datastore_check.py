@@ -11,9 +11,11 @@ from corral.base.time import SECOND
 from corral.config.datastores import DatastoreConfig
 from corral.deploy.changing import change_in
 from corral.gfs.disk import format as fmt
+from corral.gfs.disk import hold
 from corral.gfs.disk.format import BLOCK, IDENTITY_AT, SUPERBLOCK_AT
 from corral.gfs.disk.identity import record
 from corral.gfs.disk.owner import Ownership
+from corral.gfs.disk.superblock import parse
 from corral.node.supervision.supervisor import Supervisor
 from corral.participant.filesystem.datastorecheck import DatastoreCheck
 from corral.participant.filesystem.diskproof import DiskProof
@@ -87,6 +89,26 @@ def test_only_the_place_of_a_datastore_refuses_the_wrong_lun() -> None:
         assert sorted(cluster.mounted) == [1, 2, 3]
 
     run(body)
+
+
+def test_after_a_repair_only_an_operator_mounts_first() -> None:
+    async def body(cluster: MountsByHand) -> None:
+        image = cluster.disk.image
+        superblock = parse(image[SUPERBLOCK_AT * BLOCK : (SUPERBLOCK_AT + 1) * BLOCK], SUPERBLOCK_AT, 1 << 50)
+        image[fmt.CANDIDATE_AT * BLOCK : (fmt.CANDIDATE_AT + 1) * BLOCK] = hold.block_for(superblock)
+        cluster.automatic = {1}
+        with no_trace(cluster):
+            cluster.begin_mount(1)
+            assert hold.HELD in await refusal(cluster, 1), "GFS-148"
+        await cluster.mount(2)
+        await cluster.mount(1)
+
+    run(body)
+
+
+@caught_by("GFS-148", test_after_a_repair_only_an_operator_mounts_first)
+def test_plant_the_hold_is_read_in_another_block(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(hold, "CANDIDATE_AT", fmt.PROOF_AT)
 
 
 def test_a_planned_restart_goes_on_with_a_stopped_datastore_but_not_on_the_lun_of_another_cluster() -> None:

@@ -69,6 +69,7 @@ class MountsByHand(Cluster):
         self.devices: dict[NodeId, str] = {}  # other than DEVICE
         self.places: dict[NodeId, str] = {}  # the mount points, by which the mounts of datastores are recognised
         self.continuing: set[NodeId] = set()  # their mounts check the datastore as after a planned restart
+        self.automatic: set[int] = set()  # No operator has started the mounts of these nodes.
         self.read_only: set[NodeId] = set()
         self.lockprotos: dict[NodeId, str] = {}  # other than the default
         self.earlier: set[NodeId] = set()  # their mounts behave as those of version 0.1.0
@@ -100,6 +101,7 @@ class MountsByHand(Cluster):
                 lambda datastore: datastore.mountpoint == self.places.get(number),
                 lambda datastore: datastore.device == "/dev/sdb",
                 continues=number in self.continuing,
+                is_automatic=number in self.automatic,
             )
             lockproto = self.lockprotos.get(number, DEFAULT)
             member = NativeMount(world, participant, disk, options, lockproto=lockproto, datastore=check)

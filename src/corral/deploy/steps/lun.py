@@ -166,12 +166,16 @@ def _wipe(device: str, *options: str) -> None:
 def own(socket: str, device: str, table: str, uuid: str, *, adopt: bool, may_wait: bool) -> list[str]:
     """Lets the filesystem `table` name the cluster `uuid`. Returns a sentence if it has named another one, which
     `adopt` must allow. With `may_wait`, a reserved LUN that names no cluster stays so, because a host gets its key
-    only with its mount. Raises ClusterError."""
+    only with its mount. Only commands of the operator call this, so it ends the hold after a repair. Raises
+    ClusterError."""
+    from corral.mount import images
+
     with alone(socket):
         found = judged(socket, device)
         if not found.has(table, uuid):
             raise ClusterError(f"{device} holds {found}, but not a sound filesystem {table}. {found.next_step(device)}")
         if found.names(uuid):
+            images.release(Path(device))
             return []
         if found.writer is not None and not found.is_open_in(uuid):
             raise ClusterError(f"{device} is in use by another cluster or host: {found.writer} has not unmounted it")
@@ -180,13 +184,12 @@ def own(socket: str, device: str, table: str, uuid: str, *, adopt: bool, may_wai
                 f"{device} belongs to another cluster, {found.cluster}. If that one has given it up, `corral datastore "
                 "add` adopts it"
             )
-        from corral.mount import images
-
         try:
             images.set_cluster(Path(device), uuid)
         except images.Reserved:
             if found.cluster or not may_wait:
                 raise
+        images.release(Path(device))
     return [f"{device} is adopted from the cluster {found.cluster}, which can no longer mount it"] * bool(found.cluster)
 
 

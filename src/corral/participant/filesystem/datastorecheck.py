@@ -11,6 +11,7 @@ from corral.base.errors import ClusterError
 from corral.base.text import printable
 from corral.gfs.disk.device import Device
 from corral.gfs.disk.format import IDENTITY_AT
+from corral.gfs.disk.hold import refuse_held
 from corral.gfs.disk.identity import cluster_in
 from corral.gfs.disk.superblock import MountRefused, Superblock
 from corral.ipc.control import AttachedDatastore
@@ -21,7 +22,8 @@ from corral.participant.participant import Participant
 class DatastoreCheck:
     """`is_here(datastore)` returns whether the mount is at the place of that datastore, and `is_its_device` whether it
     has the device of that datastore. A mount that `continues` one that was handed over has programs already, so only
-    another cluster is a reason to refuse it."""
+    another cluster is a reason to refuse it. A mount that `is_automatic` was started by no operator, and respects the
+    hold after a repair at any place."""
 
     def __init__(
         self,
@@ -30,11 +32,13 @@ class DatastoreCheck:
         is_its_device: Callable[[AttachedDatastore], bool] = lambda _: True,
         *,
         continues: bool = False,
+        is_automatic: bool = False,
     ) -> None:
         self._participant: Final = participant
         self._is_here: Final = is_here
         self._is_its_device: Final = is_its_device
         self._continues: Final = continues
+        self._is_automatic: Final = is_automatic
         self._name = ""  # This is the datastore that was at this place last, if there was one.
 
     async def before_join(self, device: Device, superblock: Superblock) -> None:
@@ -52,6 +56,8 @@ class DatastoreCheck:
     async def verify(self, device: Device, superblock: Superblock) -> None:
         """Compares the LUN with the present configuration. Raises MountRefused, and OSError if the disk fails."""
         datastore = await self._verify_lun(device, superblock)
+        if self._is_automatic and not self._continues:
+            await refuse_held(device, superblock)
         if not (name := self._name) or self._continues:
             return
         if datastore is None:

@@ -104,6 +104,7 @@ class DiskProof:
         beside = vouched and bool(await self._locks.holders(WRITERS, PR))
         if not beside:
             await self._survey(vouched=vouched)
+            await check()  # A repair may have ended during the survey.
         self._ownership.accept(await self._ownership.read())
         if self._writes:
             self._writer = await self._locks.lock(WRITERS, PR, self._ask)  # waits for a mount that closes the record

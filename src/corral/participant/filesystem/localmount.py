@@ -20,6 +20,7 @@ from corral.base.reservations import reserved
 from corral.base.world import Disk, OpenedDisk, World, always
 from corral.gfs.disk.device import Device
 from corral.gfs.disk.format import LOCKS_MAX, PROOF, PROOF_AT, SUPERBLOCK_AT
+from corral.gfs.disk.hold import refuse_held
 from corral.gfs.disk.overlay import Overlay
 from corral.gfs.disk.owner import LOOK_INTERVAL, Ownership, Writer, new_ticket, read_ticket
 from corral.gfs.disk.superblock import MountRefused
@@ -45,8 +46,16 @@ class LocalMount:
     `me.cluster` is over. `device` is the path of the disk, for errors."""
 
     def __init__(
-        self, world: World, disk: OpenedDisk, options: VolumeOptions, me: Writer, device: str = "DEVICE"
+        self,
+        world: World,
+        disk: OpenedDisk,
+        options: VolumeOptions,
+        me: Writer,
+        device: str = "DEVICE",
+        *,
+        is_automatic: bool = False,
     ) -> None:
+        self._is_automatic: Final = is_automatic
         self.filesystem: GfsFilesystem | None = None
         self._world: Final = world
         self._disk: Final = disk
@@ -64,6 +73,8 @@ class LocalMount:
             superblock, _ = await read_superblock(Device(world, self._disk))
             ownership = Ownership(world, self._disk, superblock.uuid, self._me)
             await refuse_others(ownership, superblock, await read_signs(ownership.device, superblock), log_watching)
+            if self._is_automatic:
+                await refuse_held(ownership.device, superblock)
             await ownership.open(beside=False)
             self._ownership = ownership
             self._signing = world.spawn(_regularly(world, self._sign), "gfs: show that the disk has an owner")
