@@ -5,6 +5,8 @@
     check    CPU time and peak memory of a check of empty files, 100 in each directory; medians of three. For corral
              also with all these directories destroyed, so that every file is an orphan.
     scan     A search of 4 GiB of data for lost inodes, as a part of the rate of dd with O_DIRECT. Medians of three.
+    search   A half-full LUN of 20 TiB has lost a dinode and the header of a group: the blocks that the check searches.
+    aged     CPU time of a check for each extent, with four thin images whose extents lie at random in 200 groups.
 
     python -m bench.repair [--only NAME]... [--files 200000 2000000]
 
@@ -21,15 +23,28 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from io import BytesIO
 from pathlib import Path
 from random import Random
 from typing import Final, NamedTuple
 
+from tests.support.gfs.aged import fallocate
+from tests.support.gfs.mounted import on_sparse_disk
+
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.format import BLOCK
+from corral.gfs.disk.overlay import Overlay
 from corral.gfs.disk.superblock import Superblock, parse
+from corral.gfs.tools.fsck import check as fsck
+from corral.gfs.tools.fsck.blocks import Blocks
+from corral.gfs.tools.fsck.build import Builder
+from corral.gfs.tools.fsck.findings import Findings
+from corral.gfs.tools.fsck.groups import Groups
 from corral.gfs.tools.fsck.names import DIRECTORY, REGULAR, Name, directory_fields
 from corral.gfs.tools.fsck.remains import groups_in
+from corral.gfs.tools.fsck.space import Space
+from corral.gfs.tools.fsck.survey import Survey
+from corral.gfs.tools.fsck.system import System
 
 CORRAL: Final = (sys.executable, "-m", "corral.cli.main", "gfs")
 MIB: Final = 1 << 20
@@ -236,7 +251,7 @@ def scan(directory: Path) -> None:
             overwrite(image, at * BLOCK, piece[: (first + count - at) * BLOCK])
     os.sync()
     quick = statistics.median(run(*CORRAL, "fsck", image).wall for _ in range(3))
-    for number in (groups[5][0], superblock_of(image).root):  # So no bitmap is trusted.
+    for number in (*(group[0] for group in groups), superblock_of(image).root):  # So no bitmap is trusted.
         overwrite(image, number * BLOCK, fmt.ZERO_BLOCK)
     pairs = [
         (run("dd", f"if={image}", "of=/dev/null", "bs=4M", "iflag=direct").wall, run(*CORRAL, "fsck", image).wall)
@@ -246,12 +261,63 @@ def scan(directory: Path) -> None:
     print(f"scan: {4096 / corral:.0f} MiB/s, dd {4096 / dd:.0f} MiB/s, {dd / corral:.2f} of its rate")
 
 
+# --- large LUNs, as sparse disks in memory ---------------------------------------------------------------------------
+
+
+def search(_directory: Path) -> None:
+    m, totals = on_sparse_disk((20 << 40) // BLOCK), {}
+    for name, size in (("others", 10 << 40), ("image", 64 * MIB)):
+        m.touch(name)
+        fallocate(m, name, 0, size // BLOCK)
+    lost = m.volume.kernel.number_of(m.ino("image")), m.volume.rgrps.entry(len(m.volume.rgrps) - 2)[0]
+    m.run(m.fs.destroy())
+    for number in lost:
+        m.run(m.disk.discard(number * BLOCK, BLOCK))
+    began = time.process_time()
+    m.run(fsck.check(m.world, m.disk, progress=lambda stage, _, total: totals.update({stage: total})))
+    searched = totals["unclaimed blocks"] * BLOCK / (1 << 30)
+    print(f"search: {searched:.2f} GiB of 10 TiB of free space; the check needs {time.process_time() - began:.0f} s")
+
+
+def aged(_directory: Path, images: int = 4, extents: int = 150_000) -> None:
+    """Writes the trees with the builder of fsck, and lets a repair derive the bitmaps."""
+    m = on_sparse_disk((2 << 40) // BLOCK)
+    numbers = [m.volume.kernel.number_of(m.touch(f"image{index}")) for index in range(images)]
+    m.run(m.fs.destroy())
+    superblock, overlay = m.volume.superblock, Overlay(m.disk)
+    groups = groups_in(superblock)
+    survey = Survey(
+        Blocks(m.world, overlay, superblock, {}, set()), superblock, groups, Findings(BytesIO()), fsck.silent
+    )
+    recorded = Groups(survey)
+    m.run(recorded.load())
+    builder = Builder(survey, Space(survey, recorded, System(survey)))
+    places = Random(1).sample(range(200 * (groups[0][2] // 16)), images * extents)
+    for index, number in enumerate(numbers):
+        items = [
+            (256 * at, groups[9 + place % 200][1] + place // 200 * 16, 16)
+            for at, place in enumerate(places[index::images])
+        ]
+        m.run(builder.file(number, items))
+        m.run(survey.blocks.edit(number, {"size": extents * MIB}))
+    for number in overlay.numbers():
+        m.run(m.disk.write(number * BLOCK, [overlay.get(number) or b""]))
+    for header, _, _ in groups[9:209]:  # Otherwise these bitmaps would contradict the images.
+        m.run(m.disk.discard(header * BLOCK, BLOCK))
+    m.disk.is_empty = lambda _first, _end: True
+    m.check(repair=True)
+    began = time.process_time()
+    assert m.check().clean
+    print(f"aged: {(time.process_time() - began) * 1e6 / len(places):.1f} µs for each of {len(places):,} extents")
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--only", action="append", choices=("damage", "check", "scan"))
+    parser.add_argument("--only", action="append", choices=("damage", "check", "scan", "search", "aged"))
     parser.add_argument("--files", type=int, nargs="+", default=[200_000, 2_000_000])
     options = parser.parse_args()
     parts = {"damage": damage, "check": lambda directory: check(directory, options.files), "scan": scan}
+    parts |= {"search": search, "aged": aged}
     for name in options.only or parts:
         with tempfile.TemporaryDirectory(prefix="corral-bench-", dir="/var/tmp") as directory:
             parts[name](Path(directory))

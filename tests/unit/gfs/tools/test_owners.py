@@ -113,7 +113,7 @@ def test_an_old_version_brings_no_data_of_the_next_owner(damage: str, other: str
     m.write("image", b"A" * 20 * BLOCK)
     if is_shared:
         share(m, "image", "snapshot")
-        m.rm("snapshot")
+        m.truncate("snapshot", 0)
     m.touch("other")
     m.write("room", b"r" * 30 * BLOCK)
     m.run(m.fs.destroy())
@@ -123,11 +123,12 @@ def test_an_old_version_brings_no_data_of_the_next_owner(damage: str, other: str
     fill(m, "ballast")
     m.trim("image", 1, 19)
     m.write("other", b"B" * 10 * BLOCK)
-    m.rm("room")
+    m.truncate("room", 0)
     m.sync()
     if is_shared:
         share(m, "other", "copy")
     for name in ["other", *["copy"] * is_shared] if other == "removed" else ():
+        m.truncate(name, 0)
         m.rm(name)
     m.forget()
     report, files = m.repaired(blocks | ({second: fmt.ZERO_BLOCK} if other == "lost" else {}))

@@ -369,6 +369,18 @@ def test_removed_files_and_those_of_a_former_filesystem_stay_away() -> None:
     assert b"former" not in files_in(m)
 
 
+def test_claims_that_wait_for_their_bitmaps_are_entered_and_contested() -> None:
+    size = fmt.RGRP_BITMAPS_MAX * fmt.RGRP_BLOCKS_MAX
+    groups = [(at, at + fmt.RGRP_BITMAPS_MAX, size) for at in range(0, 70 << 20, 1 << 20)]  # Only 64 stay unpacked.
+    claims = Claims(groups)
+    for offset in (0, 20, 3):
+        for _, first, _ in groups:
+            claims.claim(first + offset, 5)
+    for _, first, _ in groups:
+        assert [at for at in range(30) if claims.state(first + at)] == [*range(8), *range(20, 25)]
+    assert sorted(claims.contested) == [(first + 3, first + 5) for _, first, _ in groups]
+
+
 def test_every_flipped_bit_is_corrected() -> None:
     image = fmt.seal(bytearray(Random(1).randbytes(BLOCK)), fmt.LEAF, 77, 5, 9)
     for bit in [*range(300), *Random(2).sample(range(8 * BLOCK), 300)]:

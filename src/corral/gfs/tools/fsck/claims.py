@@ -1,11 +1,13 @@
 """fsck's own bitmaps, which record the blocks that have an owner. The bitmaps of the resource groups are derived from
 them.
 
-A large device has very many groups. So these bitmaps are kept compressed, except the most recently used ones.
+A large device has very many groups. So these bitmaps are kept compressed, except the most recently used ones. The
+extents of an aged image lie in many groups, so claims on a compressed bitmap wait, and are entered together.
 """
 
 import re
 import zlib
+from array import array
 from bisect import bisect_right
 from typing import Final, TypeAlias, final
 
@@ -15,6 +17,7 @@ from corral.gfs.disk.grown import Entry
 from corral.gfs.disk.rgrp import STATES, empty_bits, free_run, get, set_range
 
 OPEN_MAX: Final = 2048  # bitmaps that stay uncompressed: 8 MiB
+WAITING_MAX: Final = 1 << 23  # claims that wait for their bitmaps: 64 MiB
 
 Range: TypeAlias = tuple[int, int]  # the first block, and the end
 
@@ -77,15 +80,18 @@ def overlaps(first: int, end: int, ranges: list[Range]) -> bool:
 @final
 class Claims:
     """The state of each data block, which is FREE at first. `contested` collects the ranges that were claimed twice,
-    and `touched` the groups that have changed."""
+    unless blocks `may_overlap`. It is complete when the bitmaps of the `touched` groups have been read."""
 
-    def __init__(self, groups: list[Entry]) -> None:
+    def __init__(self, groups: list[Entry], *, may_overlap: bool = False) -> None:
+        self._may_overlap: Final = may_overlap
         self.groups: Final = groups
         self.contested: Final[list[Range]] = []
         self.touched: Final[set[int]] = set()
         self._starts: Final = [group[1] for group in groups]
         self._open: Final[dict[int, bytearray]] = {}  # The most recently used bitmap comes last.
         self._packed: Final[dict[int, bytes]] = {}
+        self._waiting: Final[dict[int, array[int]]] = {}  # Each claim has its position above its count.
+        self._waiting_max: Final = WAITING_MAX // max(1, len(groups))
         self._bytes = 0  # This is the size of the open bitmaps.
         # These describe the group that was used last.
         self._index = self._first = self._end = 0
@@ -118,6 +124,8 @@ class Claims:
                 self._packed[oldest] = zlib.compress(self._open.pop(oldest), 1)
         self._open[index] = self._bits = bits
         self._index, self._first, self._end = index, first, first + blocks
+        for claim in self._waiting.pop(index, ()):
+            self.claim(first + (claim >> 32), claim & 0xFFFFFFFF)
         return bits
 
     def states(self, index: int) -> bytes:
@@ -151,7 +159,9 @@ class Claims:
 
     def claim(self, number: int, count: int = 1, state: int = USED) -> None:
         """Claims data blocks of one group. The state of a dinode wins over any other claim."""
-        if self.is_free(number, count):
+        if state == USED and not self._first <= number < self._end and self._defer(number, count):
+            return
+        if self._may_overlap or self.is_free(number, count):
             self.mark(number, count, state)
             return
         for first, end, is_claimed in self.divide(number, count):
@@ -159,6 +169,19 @@ class Claims:
                 self.contested.append((first, end))
             if not is_claimed or state != USED:
                 self.mark(first, end - first, state)
+
+    def _defer(self, number: int, count: int) -> bool:
+        index = self.index_of(number)
+        waiting = self._waiting.get(index)
+        if waiting is None:
+            if index not in self._packed:
+                return False
+            waiting = self._waiting[index] = array("Q")
+            self.touched.add(index)
+        elif len(waiting) >= self._waiting_max:
+            return False
+        waiting.append(number - self._starts[index] << 32 | count)
+        return True
 
     def mark(self, number: int, count: int, state: int) -> None:
         at = self._place(number)

@@ -65,7 +65,7 @@ class Survey:
         self.findings: Final = findings
         self.progress: Final = progress
         self.claims: Final = Claims(groups)
-        self.shared: Final = Claims(groups)
+        self.shared: Final = Claims(groups, may_overlap=True)
         self.reader: Final = Reader(blocks, self.claims)
         self.reserved: Final[set[int]] = set()  # These metadata blocks belong to no file of the user.
         self.system_places: Final[set[int]] = set()  # These blocks are meant for the dinodes of system files.
@@ -185,7 +185,7 @@ class Survey:
         for _, physical, count in extents:
             total += count
             if physical & SHARE:
-                self.shared.mark(physical & NUMBER, count, USED)
+                self.shared.claim(physical & NUMBER, count)
                 continue
             self.claims.claim(physical & NUMBER, count)
             if physical & MARK:
