@@ -16,6 +16,7 @@ import corral
 from corral.gfs.disk import format as fmt
 from tests.released import answers, compare, files, stored
 from tests.released.version import BEFORE_0_2, NEWEST, PRESENT, RELEASES, Release
+from tests.support.gfs.wrecks import opened
 
 
 class Started(NamedTuple):
@@ -74,10 +75,18 @@ def test_a_repaired_filesystem_has_its_files_and_suits_its_release(release: Rele
     PRESENT.corral("gfs", "fsck", "--repair", "--undo", tmp_path / "undo", image)
     version = release.checkout(tmp_path / "release")
     assert version.json("gfs", "fsck", image)["findings"] == []
+    m = opened(image.read_bytes())
+    m.mount()
+    for index in range(fmt.ROOT_ITEMS + 1):  # The release must accept an extent node with a formal number.
+        m.write("thin", b"t" * fmt.BLOCK, 2 * index * fmt.BLOCK)
+    thin = m.read("thin")
+    m.run(m.fs.destroy())
+    image.write_bytes(m.disk.content)
     try:
         version.corral("up", "--mount", "--dir", home)
         (home / "node1/mnt/deep/new").write_bytes(stored.LARGE)
         assert (home / "node2/mnt/large").read_bytes() == stored.LARGE
+        assert (home / "node2/mnt/thin").read_bytes() == thin
         assert len(os.listdir(home / "node2/mnt/many")) == 200
     finally:
         version.corral("down", "--dir", home)

@@ -48,6 +48,7 @@ class Capability(Enum):
     DATASTORE_CHECKS = "0.4.0", "a mount refuses the wrong LUN of a datastore", "`Attached.datastores`"
     LUN_IDENTITY = "0.4.0", "`corral datastore stop`, and LUNs that name their cluster", "an answer to its steps"
     DATED_STATES = "0.4.0", "the newest state of a group outlasts a partition", "`Report.dates_rows`"
+    WITNESSES = "0.4.0", "a repair knows the file of each extent node, and a replaced label", "fields that are not 0"
     BOUNDED_BOOT = "0.4.0", "a dead datastore keeps no other guest off at boot", "an option in /etc/fstab"
     LOSS_ACK = "0.4.0", "`corral gfs ack`", "its ioctl"
     WHOLE_CLONES = "0.4.0", "the clone of a file that is being written", "its ioctl"

@@ -135,7 +135,7 @@ def contents(m: Mounted) -> dict[str, tuple[int, bytes | None]]:
     return found
 
 
-class _Life:
+class Life:
     """Makes random changes."""
 
     def __init__(self, m: Mounted, rng: Random, *, clones: bool) -> None:
@@ -263,7 +263,7 @@ def unmarked_nodes(is_released: bool = True) -> Iterator[None]:
         yield
 
 
-def _run_guests(m: Mounted, rng: Random, life: _Life, upgrade: int, *, is_released: bool) -> None:
+def _run_guests(m: Mounted, rng: Random, life: Life, upgrade: int, *, is_released: bool) -> None:
     """Guests change their images on one node after the other. The nodes have this version from turn `upgrade` on."""
     shares = [partial(life.clone, share)] * 2 * (life.clone in life.steps)
     life.steps = [life.replace, life.trim, life.trim, life.sparse, life.large, life.change, life.remove, *shares]
@@ -285,14 +285,14 @@ def aged(seed: int, *, has_guests: bool = False) -> Aged:
         version.enter_context(unmarked_nodes(upgrade > 0))
         m = Mounted(BLOCKS, journal_blocks=128, bitmaps=(bitmaps := rng.choice([1, 1, 2])))
         m.volume.journal.fsid *= not is_released
-        _Life(m, rng, clones=False).live(15)
+        Life(m, rng, clones=False).live(15)
         m.run(m.fs.destroy())
         earlier = [bytes(m.disk.content)]
         m.disk.log = [] if has_guests else None
         geometry = {"journals": 2, "journal_blocks": 128, "rgrp_blocks": 1024, "bitmaps": bitmaps}
         m.run(mkfs.format(m.world, m.disk, cluster="c", name="n", **geometry))
         _mount(m, 0, is_released=is_released)
-        life = _Life(m, rng, clones=rng.random() < 0.7)
+        life = Life(m, rng, clones=rng.random() < 0.7)
         for era in range(3):
             _operate(m, rng, life, era)
             life.live(22)
@@ -307,7 +307,7 @@ def aged(seed: int, *, has_guests: bool = False) -> Aged:
         if rng.random() < 0.3:
             fill(m, "ballast")
         m.sync()
-        return _finish(m, life, earlier, bytes(m.disk.content) if has_crashed else None)
+        return finish(m, life, earlier, bytes(m.disk.content) if has_crashed else None)
 
 
 def stored(archive: Path, seed: int) -> Aged:
@@ -319,12 +319,12 @@ def stored(archive: Path, seed: int) -> Aged:
     m.world.set_wall(fmt.SUPER.read(image, fmt.SUPERBLOCK_AT * BLOCK + fmt.HEADER_SIZE)["created_ns"] + 10**14)
     m.disk = MemoryDisk(m.world, 0, bytearray(image))
     m.mount()
-    life = _Life(m, rng, clones=True)
+    life = Life(m, rng, clones=True)
     if rng.random() < 0.5:
-        return _finish(m, life, [image, image], image)
+        return finish(m, life, [image, image], image)
     m.disk.log = []
     _run_guests(m, rng, life, 0, is_released=False)
-    return _finish(m, life, [image, image], None)
+    return finish(m, life, [image, image], None)
 
 
 def _overwritten(first: bytes, log: list) -> dict[int, bytes]:
@@ -337,7 +337,7 @@ def _overwritten(first: bytes, log: list) -> dict[int, bytes]:
     return before
 
 
-def _finish(m: Mounted, life: _Life, earlier: list[bytes], crashed: bytes | None) -> Aged:
+def finish(m: Mounted, life: Life, earlier: list[bytes], crashed: bytes | None) -> Aged:
     log = m.disk.log or []
     if crashed:
         m.disk.log = None
@@ -350,7 +350,7 @@ def _finish(m: Mounted, life: _Life, earlier: list[bytes], crashed: bytes | None
     return Aged(crashed or clean, earlier, model, journals, bool(crashed), life.written, _overwritten(earlier[0], log))
 
 
-def _operate(m: Mounted, rng: Random, life: _Life, era: int) -> None:
+def _operate(m: Mounted, rng: Random, life: Life, era: int) -> None:
     """Does what an operator does."""
     if era == 0 and rng.random() < 0.5:
         m.run(m.fs.switch_quotas(on=True))

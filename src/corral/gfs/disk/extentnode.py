@@ -63,7 +63,7 @@ class ExtentNode(Meta):
         level, count, inode, formal = fmt.NODE_HEAD.unpack_from(block, fmt.HEADER_SIZE)
         if level != self.level or not 0 < count <= fmt.NODE_ITEMS or inode != self.inode:
             raise BlockDamaged(self.number, f"is not a level {self.level} extent node of inode {self.inode}")
-        if formal and formal != self.formal:  # Versions up to 0.3.0 write 0.
+        if formal and formal != self.formal:  # Versions without WITNESSES write 0.
             raise BlockDamaged(self.number, f"is an extent node of another file that had inode {self.inode}")
         self.parse_items(block, fmt.NODE_AT, count, blocks)
         self.generation = generation

@@ -1,15 +1,19 @@
 """A repair gives no file the data of another one (GFS-144), and hides no loss (GFS-145)."""
 
 from errno import EIO
+from random import Random
 
 import pytest
 
 from corral.api.gfs import FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE
 from corral.gfs.disk import format as fmt
-from corral.gfs.tools.fsck.findings import Report
-from tests.support.gfs.aged import contents, fallocate, fill, share, unmarked_nodes
+from corral.gfs.tools.fsck import lostfound
+from corral.gfs.tools.fsck.findings import Findings, Report
+from tests.support.gfs import wrecks
+from tests.support.gfs.aged import Life, contents, fallocate, fill, finish, share, unmarked_nodes
 from tests.support.gfs.mounted import Mounted, fails
 from tests.support.gfs.world import BLOCK
+from tests.support.plants.beside import caught_by
 
 
 class Lun(Mounted):
@@ -185,3 +189,44 @@ def test_a_power_failure_in_the_first_round_of_a_journal_is_no_damage() -> None:
     m.run(m.fs.destroy())
     m.disk.content[:] = before[: number * BLOCK] + m.block(number) + before[(number + 1) * BLOCK :]
     assert [each.message for each in m.check().findings] == ["journal 0 is not clean: mount or repair replays it"]
+
+
+# --- the checkers of `make test-repair` -------------------------------------------------------------------------------
+
+
+def test_the_checkers_accept_the_repair_of_two_lost_writes() -> None:
+    """One image has given its blocks to a third file, and the other one has grown."""
+    m = Lun()
+    life = Life(m, Random(1), clones=False)
+    for name in ("trimmed", "grown", "third", "room"):
+        life.write(name, life.text(20 * BLOCK))
+    fill(m, "ballast")
+    m.remount()
+    earlier, numbers = bytes(m.disk.content), [m.number("trimmed"), m.number("grown")]
+    for giver, taker in (("trimmed", "third"), ("room", "grown")):
+        m.trim(giver, 0, 20)
+        life.write(taker, life.text(10 * BLOCK), 20 * BLOCK)
+        m.sync()
+    m.truncate("ballast", 0)
+    m.forget()
+    old = finish(m, life, [earlier, earlier], None)
+    for number in numbers:
+        wreck = wrecks.Wreck(old, Random(1))
+        wreck.damage("older", number)
+        repaired, report = wrecks.repair(wreck, thoroughly=False)
+        repaired.mount()
+        for checker in (wrecks.judge_owners, wrecks.judge_report):
+            checker(wreck, contents(repaired), report)
+
+
+@caught_by("GFS-144", test_the_checkers_accept_the_repair_of_two_lost_writes)
+def test_plant_a_file_in_doubt_keeps_its_name(patch: pytest.MonkeyPatch) -> None:
+    async def keep(*_: object) -> None:
+        pass
+
+    patch.setattr(lostfound, "take_names", keep)
+
+
+@caught_by("GFS-145", test_the_checkers_accept_the_repair_of_two_lost_writes)
+def test_plant_blocks_without_an_owner_are_harmless(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Findings, "add_unnamed", Findings.add)

@@ -25,7 +25,7 @@ PIECE_COST: Final = 2  # Such a read counts as so many blocks, because it needs 
 
 async def check_label(survey: Survey, superblocks: Superblocks) -> list[Finding]:
     """Reports an overwritten device (GFS-146). It records a label that the superblock does not know yet, because
-    `tune --label` and earlier versions do not."""
+    `tune --label` and versions without WITNESSES do not."""
     volume = survey.volume
     if await is_overwritten(volume) and await is_overwritten(volume):  # The second read excludes a bad transfer.
         return [

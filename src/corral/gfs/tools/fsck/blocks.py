@@ -52,7 +52,7 @@ def owner_of(block: bytes) -> int:
 
 def formal_of(block: bytes) -> int:
     """Returns the formal number in a dinode or an extent node. It is 0 in other blocks, and in the extent nodes of
-    versions up to 0.3.0."""
+    versions without WITNESSES."""
     if kind_of(block) == fmt.EXTENT_NODE:
         return int(fmt.NODE_HEAD.unpack_from(block, fmt.HEADER_SIZE)[3])
     return owner_of(block) if kind_of(block) == fmt.DINODE else 0

@@ -89,7 +89,7 @@ class FoundExtents:
         return leaves, inner
 
     async def _usable(
-        self, items: list[Extent], family: tuple[int, int], *, is_sure: bool
+        self, items: list[Extent], family: tuple[int, int], *, is_sure: bool, is_current: bool = False
     ) -> tuple[list[Extent], list[Range]]:
         """Divides extents into those that the file may keep, and the ranges of the file whose blocks it cannot get."""
         kept: list[Extent] = []
@@ -101,6 +101,7 @@ class FoundExtents:
                 taken = []
                 if not is_sure:
                     taken = self._survey.taken((logical, physical, count), family)
+                if not is_sure and not is_current:
                     taken = merged(taken + await self._groups.free_in(first, first + count))
             for begin, end, is_taken in divide(first, first + count, taken):
                 if is_taken:
@@ -124,7 +125,7 @@ class FoundExtents:
 
     async def _take(self, number: int, leaf: Candidate, family: tuple[int, int]) -> tuple[list[Extent], list[Range]]:
         """Divides the extents of a leaf as `_usable` does. A leaf without a formal number puts its file in doubt."""
-        kept, refused = await self._usable(leaf.items, family, is_sure=leaf.is_sure)
+        kept, refused = await self._usable(leaf.items, family, is_sure=leaf.is_sure, is_current=leaf.is_current)
         if kept and not leaf.formal:
             self._survey.doubts[number] = UNMARKED
         return kept, refused

@@ -8,9 +8,10 @@ from contextlib import suppress
 from typing import Final, final
 
 from corral.gfs.disk import format as fmt
+from corral.gfs.disk.extentnode import SHARE
 from corral.gfs.disk.format import BlockDamaged
 from corral.gfs.tools.fsck.blocks import changed_at, formal_of, generation_of
-from corral.gfs.tools.fsck.claims import divide, merged, overlaps
+from corral.gfs.tools.fsck.claims import divide, merged
 from corral.gfs.tools.fsck.groups import Groups
 from corral.gfs.tools.fsck.history import History
 from corral.gfs.tools.fsck.parts import Parts, range_of
@@ -92,10 +93,11 @@ class LostWrites:
         """Returns the number of data blocks that only the new version has, or None if one of them cannot be its own."""
         had = merged([*map(range_of, old.tree.items), *((at, at + 1) for at in old.meta)])
         gain = 0
-        for extent in new.tree.items:
-            refused = merged(self._survey.taken(extent, new.family) + await self._groups.free_in(*range_of(extent)))
+        for extent in sorted(new.tree.items, key=range_of):
             for first, end, is_old in divide(*range_of(extent), had):
-                if not is_old and overlaps(first, end, refused):
-                    return None
-                gain += 0 if is_old else end - first
+                if not is_old:
+                    piece = 0, first | extent[1] & SHARE, end - first
+                    if self._survey.taken(piece, new.family) or await self._groups.free_in(first, end):
+                        return None
+                    gain += end - first
         return gain
