@@ -123,6 +123,19 @@ class Wreck:
         block = self.image[number * BLOCK : (number + 1) * BLOCK]
         return self.damaged.get(number) in OUTDATED and fmt.belongs(block, number, fmt.fsid_of(block))
 
+    def has_twin(self) -> bool:
+        """Returns whether a dinode of a former filesystem without an fsid has replaced one with its formal number. Only
+        the root shows that, because the other times of birth come from the clocks of the nodes."""
+        root = next(iter(self.old.model.directories))
+        places = [number * BLOCK for number in self.damaged if number != root and self.is_outdated(number)]
+        return any(
+            self.image[at : at + BLOCK] == self.old.earlier[0][at : at + BLOCK]
+            and self.image[at + 32 : at + 40] == self.old.image[at + 32 : at + 40]
+            and fmt.HEADER.unpack_from(self.image, at)[1] == fmt.DINODE
+            and not fmt.fsid_of(self.image[at : at + BLOCK])
+            for at in places
+        )
+
     def mutate(self, number: int) -> None:
         """Changes one field, and makes the checksum right again."""
         rng, place = self.rng, slice(number * BLOCK, (number + 1) * BLOCK)
@@ -227,6 +240,7 @@ def judge_owners(wreck: Wreck, found: dict[str, tuple[int, bytes | None]], repor
         if content and not path.startswith("/lost+found") and not (file and file.data & wreck.damaged.keys()):
             is_outdated = any(map(wreck.is_outdated, file.needs | file.index if file else wreck.damaged))
             is_excused = is_outdated and len(wreck.damaged) > 1 and (number in named or report.unnamed)
+            is_excused = is_excused or wreck.has_twin()
             assert is_excused or not wreck.old.foreign_blocks(path, content), f"GFS-144 {path} of inode {number}"
 
 

@@ -121,7 +121,7 @@ def test_tune_a_repair_and_its_undo_keep_the_record(image: Path, tmp_path: Path)
     images.set_cluster(image, OURS)
     assert f"a datastore of the cluster {OURS}" in gfs("fsck", image)
     assert "has the label already" in gfs("tune", "--label", image)
-    write(image, SECTOR, b"LABELONE")
+    write(image, SECTOR - 2, bytes(2))  # as wipefs does
     assert "has the label now" in gfs("tune", "--owner-is-off", "--label", "--yes", image)
     assert named(image) == OURS
     write(image, SECTOR, b"LABELONE")

@@ -62,6 +62,11 @@ def test_rare_damage(seed: int) -> None:
     wrecks.hunt(aged(seed // 1000), seed)
 
 
+@pytest.mark.slow
+def test_the_root_of_an_earlier_filesystem_names_no_file() -> None:
+    wrecks.hunt(wrecks.disk_of(107), 107006)
+
+
 def damaged() -> Mounted:
     """Returns a filesystem that has crashed and lost a directory, a header of a group and a leaf of an image."""
     m = Mounted(4096, journal_blocks=64)
@@ -285,7 +290,7 @@ def test_a_superblock_is_rebuilt_from_the_groups(lost: int) -> None:
     assert b"content" * 1000 in files_in(m)
     new = m.volume.superblock
     assert (new.fsid, new.blocks, new.made_blocks, new.table) == (old.fsid, old.blocks, old.made_blocks, "c:n")
-    assert lost > 17 or new == old
+    assert lost > 17 or new.marked(fmt.LABELED) == old
 
 
 def test_the_operator_chooses_between_the_superblocks_of_two_filesystems() -> None:

@@ -52,6 +52,9 @@ class Walk:
             inode = await survey.reader.inode(number)
             if not inode.is_directory or inode.flags & fmt.SYSTEM:
                 raise BlockDamaged(number, "is not a directory")
+            is_marked = fmt.fsid_of(await survey.blocks.read(number, fmt.DINODE))
+            if not is_marked and 0 < inode.btime_ns < survey.superblock.created_ns:
+                raise BlockDamaged(number, "is a block of an earlier filesystem")
         except BlockDamaged as error:
             survey.missing.append(Missing(0, Name(b"", 0, number, DIRECTORY), error))
             return
