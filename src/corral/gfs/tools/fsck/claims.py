@@ -125,7 +125,11 @@ class Claims:
         self._open[index] = self._bits = bits
         self._index, self._first, self._end = index, first, first + blocks
         for claim in self._waiting.pop(index, ()):
-            self.claim(first + (claim >> 32), claim & 0xFFFFFFFF)
+            at, count = claim >> 32, claim & 0xFFFFFFFF
+            if self._may_overlap or not bits[at >> 2 : at + count + 3 >> 2].strip(b"\0"):
+                set_range(bits, at, count, USED)
+            else:
+                self.claim(first + at, count)
         return bits
 
     def states(self, index: int) -> bytes:

@@ -126,6 +126,7 @@ class FoundExtents:
     async def _take(self, number: int, leaf: Candidate, family: tuple[int, int]) -> tuple[list[Extent], list[Range]]:
         """Divides the extents of a leaf as `_usable` does. A leaf without a formal number puts its file in doubt."""
         kept, refused = await self._usable(leaf.items, family, is_sure=leaf.is_sure, is_current=leaf.is_current)
+        self._survey.replaced.add(leaf.number)
         if kept and not leaf.formal:
             self._survey.doubts[number] = UNMARKED
         return kept, refused

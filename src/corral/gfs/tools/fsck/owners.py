@@ -58,9 +58,11 @@ class Owners:
 
     async def _report_ownerless(self) -> None:
         groups, findings = self._groups, self._survey.findings
+        leaves = [(at, at + 1) for at in sorted(self._survey.replaced) if self._survey.is_unclaimed(at)]
         first = count = 0
         for index in groups.differing():
-            for low, high in await groups.ownerless(index):
+            pieces = [piece for each in await groups.ownerless(index) for piece in divide(*each, leaves)]
+            for low, high in [(piece[0], piece[1]) for piece in pieces if not piece[2]]:
                 first, count = first or low, count + high - low
         claimed, counted = groups.claimed(), groups.counted
         if count:
@@ -68,7 +70,11 @@ class Owners:
             findings.add_unnamed("no owner", first, message)
         elif counted is None and groups.doubted:
             findings.add_unnamed("no owner", 0, "a bitmap and the totals are lost, so missing data cannot be noticed")
-        elif counted is not None and (lacking := sum(claimed) - sum(counted)) and (lacking > 0 or groups.damaged):
+        elif (
+            counted is not None
+            and (lacking := sum(claimed) - sum(counted) - len(leaves))
+            and (lacking > 0 or groups.damaged)
+        ):
             message = f"the files have {abs(lacking)} blocks {'less' if lacking > 0 else 'more'} than the totals record"
             findings.add_unnamed("no owner", 0, f"{message}; a file may lack its last changes")
 
@@ -104,7 +110,7 @@ class Owners:
             if extents := [extent for extent in extents if overlaps(*range_of(extent), contested)]:
                 files.append(_Claimant(number, parts.family, self._rank(parts, freed), extents))
         for file in files:
-            lost = metadata + [each for other in files if other is not file for each in _won(other, file)]
+            lost = metadata + [each for other in files if other.number != file.number for each in _won(other, file)]
             if part := _bytes_in(file.extents, merged(lost)):
                 survey.doubts.setdefault(file.number, f"{part} lie in blocks that another file has too")
 

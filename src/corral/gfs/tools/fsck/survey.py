@@ -83,6 +83,7 @@ class Survey:
         self.is_suspect = False  # Something is lost or outdated, so there may be more to find.
         self.directories: Final[dict[int, dict[bytes, Name]]] = {}
         self.files: Final[dict[int, list[Extent]]] = {}
+        self.replaced: Final[set[int]] = set()  # The extents of these found leaves go into new trees.
         self.incomplete: Final[set[int]] = set()  # These files may own blocks that they have not claimed.
         self.guessed: Final[dict[int, list[Extent]]] = {}  # These extents of each file may be outdated.
         self.doubts: Final[dict[int, str]] = {}  # Each of these files may have the data of another, for this reason.
