@@ -72,8 +72,8 @@ class Judgement(NamedTuple):
     def next_step(self, device: str) -> str:
         """Returns the advice for a LUN that lacks the sound filesystem which it should have."""
         erase = (
-            f". `wipefs {device}` lists the signatures of other programs; if none of them uses the LUN, erase each "
-            "with `wipefs --offset`, and what remains with `corral gfs tune --label --yes`"
+            f". `wipefs {device}` lists the signatures of other programs; if none of them uses the LUN, repair it, "
+            "erase each remaining one with `wipefs --offset`, and the rest with `corral gfs tune --label --yes`"
         )
         return f"If this is the right LUN, `corral gfs fsck {device}` shows more" + erase * (self.kind is Kind.MIXED)
 
