@@ -15,9 +15,9 @@ from corral.gfs.disk.format import BLOCK, CLUSTER, DINODE_STATE, FREE, UNLINKED,
 from corral.gfs.locking.glock import INODE, Glock
 from corral.gfs.tools.fsck.admission import DOUBTFUL, VOUCHED, Admission
 from corral.gfs.tools.fsck.blocks import number_of
+from corral.gfs.tools.fsck.evidence.history import History
 from corral.gfs.tools.fsck.extents import FoundExtents
 from corral.gfs.tools.fsck.groups import Groups
-from corral.gfs.tools.fsck.history import History
 from corral.gfs.tools.fsck.lostfound import SET_ID, disarm
 from corral.gfs.tools.fsck.names import DIRECTORY, REGULAR, Name, directory_fields
 from corral.gfs.tools.fsck.scan import Found

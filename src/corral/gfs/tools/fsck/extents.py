@@ -14,8 +14,8 @@ from corral.gfs.disk.format import BLOCK, FREE, BlockDamaged
 from corral.gfs.locking.glock import INODE, Glock
 from corral.gfs.tools.fsck.blocks import formal_of, number_of
 from corral.gfs.tools.fsck.claims import Range, divide, merged, overlaps
+from corral.gfs.tools.fsck.evidence.history import History
 from corral.gfs.tools.fsck.groups import Groups
-from corral.gfs.tools.fsck.history import History
 from corral.gfs.tools.fsck.parts import Gap, Parts, items_of, range_of
 from corral.gfs.tools.fsck.scan import Found
 from corral.gfs.tools.fsck.survey import Survey

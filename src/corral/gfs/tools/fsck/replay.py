@@ -2,7 +2,7 @@
 
 Every other image in a journal is only a *candidate*, because journals have no common order, and a lost commit may have
 revoked its block. A *pending* candidate lies between the tail and the head of a damaged journal, and replaces an older
-version of its block. An *old* one lies anywhere else (history.py).
+version of its block. An *old* one lies anywhere else (evidence/history.py).
 """
 
 from collections.abc import AsyncIterator

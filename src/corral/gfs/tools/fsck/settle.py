@@ -12,9 +12,9 @@ from corral.gfs.tools.fsck import formals, lostfound
 from corral.gfs.tools.fsck.build import Builder
 from corral.gfs.tools.fsck.claims import Range
 from corral.gfs.tools.fsck.conflicts import Conflicts
+from corral.gfs.tools.fsck.evidence.owners import Owners
 from corral.gfs.tools.fsck.families import Families
 from corral.gfs.tools.fsck.groups import Groups, Totals
-from corral.gfs.tools.fsck.owners import Owners
 from corral.gfs.tools.fsck.quotas import Quotas
 from corral.gfs.tools.fsck.replay import Journals
 from corral.gfs.tools.fsck.restore import Restoration

@@ -17,11 +17,11 @@ from corral.gfs.tools.fsck import formals
 from corral.gfs.tools.fsck.adopt import Adoption, enter_unlinked
 from corral.gfs.tools.fsck.blocks import Blocks
 from corral.gfs.tools.fsck.claims import Range
+from corral.gfs.tools.fsck.evidence.history import History
+from corral.gfs.tools.fsck.evidence.lostwrites import LostWrites
 from corral.gfs.tools.fsck.findings import Findings, Progress, Report, Scratch
 from corral.gfs.tools.fsck.groups import Groups
-from corral.gfs.tools.fsck.history import History
 from corral.gfs.tools.fsck.locate import IsEmpty
-from corral.gfs.tools.fsck.lostwrites import LostWrites
 from corral.gfs.tools.fsck.parts import Reader
 from corral.gfs.tools.fsck.remains import groups_in
 from corral.gfs.tools.fsck.replay import Journals

@@ -12,8 +12,8 @@ from corral.gfs.disk.extentnode import SHARE
 from corral.gfs.disk.format import BlockDamaged
 from corral.gfs.tools.fsck.blocks import changed_at, formal_of, generation_of
 from corral.gfs.tools.fsck.claims import divide, merged
+from corral.gfs.tools.fsck.evidence.history import History
 from corral.gfs.tools.fsck.groups import Groups
-from corral.gfs.tools.fsck.history import History
 from corral.gfs.tools.fsck.parts import Parts, range_of
 from corral.gfs.tools.fsck.survey import Survey
 
