@@ -128,13 +128,22 @@ PLAIN = [
 ]
 
 
+def statements(path: Path) -> Iterator[ast.AST]:
+    """Yields all statements of a module. A walk through their expressions would take most of the time."""
+    waiting: list[ast.AST] = [ast.parse(path.read_text())]
+    while waiting:
+        yield (node := waiting.pop())
+        for field in ("body", "orelse", "finalbody", "handlers", "cases"):
+            waiting += getattr(node, field, ())
+
+
 def prose(path: Path) -> Iterator[str]:
     """The docstrings and comments of a module; the paragraphs of a page."""
     text = path.read_text()
     if path.suffix == ".md":
         yield from re.sub(r"```.*?```", "", text, flags=re.DOTALL).split("\n\n")
         return
-    for node in ast.walk(ast.parse(text)):
+    for node in statements(path):
         if isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant) and isinstance(node.value.value, str):
             yield node.value.value
     comments = [
@@ -175,7 +184,7 @@ def test_a_source_file_is_one_idea() -> None:
 
 def functions_in(paths: list[Path]) -> Iterator[tuple[Path, ast.FunctionDef]]:
     for path in (path for path in paths if path.suffix == ".py"):
-        nodes = ast.walk(ast.parse(path.read_text()))
+        nodes = statements(path)
         yield from ((path, node) for node in nodes if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef))
 
 
@@ -202,7 +211,7 @@ def test_the_test_of_a_planted_bug_has_plant_in_its_name() -> None:
 def imported(path: Path) -> Iterator[list[str]]:
     """The parts of each full name that a module imports."""
     package = list(path.relative_to(ROOT).parts[:-1])
-    for node in ast.walk(ast.parse(path.read_text())):
+    for node in statements(path):
         if isinstance(node, ast.Import):
             yield from (alias.name.split(".") for alias in node.names)
         elif isinstance(node, ast.ImportFrom):

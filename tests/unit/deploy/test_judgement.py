@@ -3,13 +3,12 @@ ones, on two hosts that are directories."""
 
 import asyncio
 import errno
-import hashlib
 import os
 import shutil
 import struct
 import threading
 import zlib
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from pathlib import Path
 from types import SimpleNamespace
 from typing import NamedTuple
@@ -74,9 +73,14 @@ def filesystem(table, cluster=""):
     return make
 
 
+def superblock_of(path):
+    with path.open("rb") as file:
+        return os.pread(file.fileno(), BLOCK, SUPERBLOCK_AT * BLOCK)
+
+
 def mounted_by(cluster):
     def mount(path):
-        found = superblock.parse(path.read_bytes()[SUPERBLOCK_AT * BLOCK :][:BLOCK], SUPERBLOCK_AT, SIZE // BLOCK)
+        found = superblock.parse(superblock_of(path), SUPERBLOCK_AT, SIZE // BLOCK)
         block = bytearray(BLOCK)
         fmt.OWNER_HEAD.pack_into(block, fmt.HEADER_SIZE, found.uuid, fmt.OPEN, b"")
         fmt.WRITER.pack_into(block, fmt.WRITER_AT, *Writer(UUID(cluster).bytes, 1, 2))
@@ -86,7 +90,7 @@ def mounted_by(cluster):
 
 
 def later_version(path):
-    block = bytearray(path.read_bytes()[SUPERBLOCK_AT * BLOCK :][:BLOCK])
+    block = bytearray(superblock_of(path))
     fields = fmt.SUPER.read(block, fmt.HEADER_SIZE)
     fmt.SUPER.pack_into(block, fmt.HEADER_SIZE, *(fields | {"incompatible": 1 << 29}).values())
     written(SUPERBLOCK_AT * BLOCK, fmt.seal(block, fmt.SUPERBLOCK, SUPERBLOCK_AT, 1))(path)
@@ -187,7 +191,15 @@ class Site:
         self.digest = self.content()
 
     def content(self):
-        return hashlib.sha1(self.image.read_bytes()).digest()
+        """Returns the blocks that are not zero. Most of the image is a hole, which is not read."""
+        blocks, at = {}, 0
+        with self.image.open("rb") as file, suppress(OSError):  # The search fails behind the last data.
+            while True:
+                at = os.lseek(file.fileno(), at, os.SEEK_DATA) // BLOCK * BLOCK
+                if (block := os.pread(file.fileno(), BLOCK, at)) != fmt.ZERO_BLOCK:
+                    blocks[at] = zlib.crc32(block)
+                at += BLOCK
+        return blocks
 
     def sample(self):
         return sample_of(str(self.image), may_be_image=True)

@@ -170,7 +170,7 @@ def test_only_files_that_could_be_written_or_had_a_lock_are_dead(ledger):
     for number, flags in enumerate((os.O_RDONLY, os.O_RDONLY | FLOCKED, os.O_WRONLY, os.O_RDWR), 1):
         ledger.nodes.put(10 + number, 7, 1)
         ledger.handles.put(number, 10 + number, flags)
-    assert mark_losses(ledger) == ({13, 14}, {12})
+    assert mark_losses(ledger) == ({13, 14}, {12}, {14})
     assert [handle for handle, _, flags in ledger.handles.rows() if flags & DEAD] == [2, 3, 4]
     assert [node for node, generation, _ in ledger.nodes.rows() if generation == RETIRED] == [14]
     assert mark_losses(ledger) == (set(), set())

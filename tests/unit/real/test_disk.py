@@ -442,9 +442,11 @@ def test_transfers_longer_than_a_threads_buffer(tmp_path: Path) -> None:
 
 
 def test_many_at_once_run_in_few_threads(tmp_path: Path) -> None:
+    before = set(threading.enumerate())  # A test of a disk that hangs may have left one.
+
     async def body(disk: RealDisk) -> None:
         await asyncio.gather(*(disk.write(n * BLOCK, [bytes([n % 256]) * BLOCK]) for n in range(500)))
-        threads = [thread for thread in threading.enumerate() if thread.name.startswith("disk")]
+        threads = [thread for thread in set(threading.enumerate()) - before if thread.name.startswith("disk")]
         assert 1 <= len(threads) <= disks.THREADS
         await eventually(lambda: not disk._under_way)
 

@@ -180,10 +180,13 @@ def test_run_returns_what_main_returns_and_closes_everything(tmp_path: Path) -> 
         world.spawn(world.sleep_until(world.now() + 3600 * SECOND), "sleeper")
         return await world.store("s").read()
 
+    before = set(threading.enumerate())
     assert run(main, state_directory=str(tmp_path)) == [b"x"]
     assert sorted(os.listdir(tmp_path)) == ["s.store"]
     assert [
-        thread.name for thread in threading.enumerate() if thread.name.startswith(("store", "disk", "process"))
+        thread.name
+        for thread in set(threading.enumerate()) - before
+        if thread.name.startswith(("store", "disk", "process"))
     ] == []
 
 
