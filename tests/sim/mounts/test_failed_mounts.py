@@ -137,15 +137,19 @@ def test_a_mount_that_loses_its_quorum_while_it_ends_keeps_what_was_written() ->
         known = first.spawn(cluster.mounted[1].statfs(), "work")  # so node 1 manages the lock of the totals
         await cluster.until(known.done, "the totals")
         journal = cluster.mounted[3].volume.journal
-        made = process.spawn(cluster.mounted[3].mknod(ROOT, b"late", 0o100644, 0, CALLER), "work")
-        await cluster.until(made.done, "the file")
-        late = journal.running.number
-        assert journal.durable < late
-        for number in (1, 2):
-            cluster.sim.machines[f"n{number}"].power_cut()
-        closing = process.spawn(cluster.members[3].close(), "close")
+        late = []
+
+        async def write_and_close() -> None:
+            """It does not pause, so the mount has begun no commit by itself."""
+            await cluster.mounted[3].mknod(ROOT, b"late", 0o100644, 0, CALLER)
+            late.append(journal.running.number)
+            for number in (1, 2):
+                cluster.sim.machines[f"n{number}"].power_cut()
+            await cluster.members[3].close()
+
+        closing = process.spawn(write_and_close(), "close")
         await cluster.until(lambda: closing.done() or 3 in cluster.ended, "the unmount to end")
-        assert journal.durable >= late
+        assert journal.durable >= late[0]
 
     run(body)
 
