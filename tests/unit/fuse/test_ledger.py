@@ -173,7 +173,7 @@ def test_only_files_that_could_be_written_or_had_a_lock_are_dead(ledger):
     assert mark_losses(ledger) == ({13, 14}, {12}, {14})
     assert [handle for handle, _, flags in ledger.handles.rows() if flags & DEAD] == [2, 3, 4]
     assert [node for node, generation, _ in ledger.nodes.rows() if generation == RETIRED] == [14]
-    assert mark_losses(ledger) == (set(), set())
+    assert mark_losses(ledger) == (set(), set(), set())
     refuses = Barred(ledger, kills=False).refuses
     assert [refuses(p.FSYNC, 0, (handle, 0, 0)) for handle in (1, 2, 3)] == [False, True, True]
     assert refuses(p.SETATTR, 0, (p.FATTR_FH, 0, 3))
