@@ -9,31 +9,33 @@ from corral.deploy.adapters.platforms import Platform
 from corral.deploy.disks.samples import Sample, Text
 
 
-class Facts(msgspec.Struct, frozen=True):
-    """The answer of `probe.py examine`."""
+class Identity(msgspec.Struct, frozen=True, kw_only=True):
+    """The answer of `probe.py identify`."""
 
-    python: tuple[int, int]
-    machine: Text
-    libc: Text
     systemd: bool
-    fuse: bool
-    installed: Text  # the version of corral
     cluster: Text  # the identity of the cluster in /etc/corral
     state: bool  # whether the node has its state
     running: bool
+    nodes: list[NodeId] = []  # those whose keys the machine has
+
+    def belongs_to(self, cluster: str) -> bool:
+        return self.cluster == cluster and self.state
+
+
+class Facts(Identity, frozen=True):
+    """The answer of `probe.py examine`."""
+
+    fuse: bool
+    installed: Text  # the version of corral
     mounted: Text  # the type of the filesystem at the mountpoint
     fstab: Text  # the device for the mountpoint
     hides: Text  # a name in the directory of the mountpoint, where nothing is mounted yet
     disk: Sample | None
     dead: bool = False  # the process of the mount has ended, so programs get errors there
     lacks: list[Text] = []  # the programs of fence agents that are not installed
-    nodes: list[NodeId] = []  # those whose keys the machine has
     platform: Platform = Platform()
     leads_to: Text = ""  # This is the real path of a mountpoint that lies behind a symbolic link.
     read_only: bool = False  # /etc cannot be written.
-
-    def belongs_to(self, cluster: str) -> bool:
-        return self.cluster == cluster and self.state
 
 
 def mount_problems(facts: Facts, device: str, mountpoint: str) -> Iterator[str]:

@@ -2,7 +2,7 @@
 
 import json
 import shlex
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final
@@ -20,7 +20,7 @@ from corral.real.net.address import is_loopback, is_numeric
 
 PORTS: Final = 16
 CALL_SECONDS: Final = 3.0
-START_SECONDS: Final = 6.0  # The test may begin so much later on one machine than on another.
+MEET_SECONDS: Final = 12.0  # A test of several machines may begin later on one than on another.
 SCRIPT_SECONDS: Final = 120.0
 
 
@@ -68,6 +68,27 @@ def ports_of(config: ClusterConfig, node: NodeId, caller: NodeId, *, is_member: 
     return found
 
 
+def taken_addresses(shell: Shell, entry: NodeConfig) -> dict[int, str]:
+    """Returns a sentence for each link on which the corrald of a new node could not listen."""
+    links = {
+        Port(protocol, bare(host_of(address)), entry.port): link
+        for link, address in enumerate(entry.addresses)
+        for protocol in ("TCP", "UDP")
+        if address
+    }
+    return {
+        links[port]: f"{shell.name}: corrald cannot listen at {entry.addresses[links[port]]}: {reason}"
+        for port, reason in _ask(shell, "bind", [*links]).items()
+        if reason
+    }
+
+
+def accepting(shell: Shell, entries: Sequence[NodeConfig]) -> list[NodeConfig]:
+    """Returns those nodes whose corrald accepts a connection from this machine."""
+    ports = {Port("TCP", bare(entry.host), entry.port): entry for entry in entries}
+    return [ports[port] for port, reason in _ask(shell, "meet", [*ports], CALL_SECONDS).items() if not reason]
+
+
 def closed_at_members(shell: Shell, config: ClusterConfig, node: NodeId, members: Iterable[NodeId]) -> list[str]:
     """Lets the machine of a new node call the members, and returns a sentence for each one with a closed port."""
     others = sorted(set(members) & set(config.node_ids) - {node})
@@ -84,28 +105,40 @@ def closed_at_new_node(
     if new is None or not ports:
         return _closed(shell, config, member, {node: ports}, CALL_SECONDS)
     with ThreadPoolExecutor(1) as threads:
-        listener = threads.submit(_run, new, "listen", CALL_SECONDS + 2 * START_SECONDS, ports)
-        found = _closed(shell, config, member, {node: ports}, CALL_SECONDS + START_SECONDS)
+        listener = threads.submit(_ask, new, "meet", [], MEET_SECONDS, ports, 1)
+        found = _closed(shell, config, member, {node: ports}, MEET_SECONDS)
     listener.result()
     return found
 
 
-def _run(shell: Shell, action: str, seconds: float, ports: Sequence[Port]) -> str:
-    command = shlex.join(["exec", shell.python, "-I", "-", action, str(seconds), json.dumps(ports)])
-    return last_line(shell.run(command, given=Path(reachability.__file__), seconds=SCRIPT_SECONDS))
+def closed_among_new_nodes(config: ClusterConfig, shells: Mapping[NodeId, Shell]) -> list[str]:
+    """Lets machines without a running corrald call each other, and returns a sentence for each pair with a closed
+    port. Raises Failed."""
+
+    def test(node: NodeId) -> list[str]:
+        called = {other: ports_of(config, other, node) for other in shells if other != node}
+        return _closed(shells[node], config, node, called, MEET_SECONDS, ports_of(config, node, node), len(called))
+
+    with ThreadPoolExecutor(len(shells) or 1) as threads:
+        return [line for lines in threads.map(test, shells) for line in lines]
+
+
+def _ask(shell: Shell, action: str, ports: Sequence[Port], *arguments: object) -> dict[Port, str]:
+    """Runs adapters/reachability.py on a machine, and returns its result for each port. Raises Failed."""
+    command = shlex.join(["exec", shell.python, "-I", "-", action, *map(json.dumps, (ports, *arguments))])
+    output = shell.run(command, given=Path(reachability.__file__), seconds=SCRIPT_SECONDS)
+    try:
+        return dict(zip(ports, msgspec.json.decode(last_line(output), type=list[str]), strict=True))
+    except (msgspec.DecodeError, ValueError):
+        raise Failed(f"{shell.name}: its test of the ports has no result; run the same command again") from None
 
 
 def _closed(
-    shell: Shell, config: ClusterConfig, caller: NodeId, ports: dict[NodeId, list[Port]], seconds: float
+    shell: Shell, config: ClusterConfig, caller: NodeId, ports: dict[NodeId, list[Port]], *arguments: object
 ) -> list[str]:
     if not (every := [port for each in ports.values() for port in each]):
         return []
-    try:
-        reasons = dict(
-            zip(every, msgspec.json.decode(_run(shell, "call", seconds, every), type=list[str]), strict=True)
-        )
-    except (msgspec.DecodeError, ValueError):
-        raise Failed(f"{shell.name}: its test of the ports has no result; run the same command again") from None
+    reasons = _ask(shell, "meet", every, *arguments)
     names, found = {entry.id: entry.name or f"node {entry.id}" for entry in config.nodes}, []
     for node, own in ports.items():
         closed = (f"{it.protocol} port {it.number} of {it.host} ({reasons[it]})" for it in own if reasons[it])

@@ -4,19 +4,13 @@ import re
 import subprocess
 import sys
 from contextlib import closing
-from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
 
-from corral.base.errors import ClusterError
 from corral.config.schema import NodeConfig, parse
 from corral.deploy import firewall
-from corral.deploy.adapters.platforms import Platform
 from corral.deploy.adapters.shell import output_of
-from corral.deploy.commands.survey import Survey
-from corral.deploy.reach.hosts import Hosts
-from corral.deploy.reach.machine import Machine
 from tests.support.configurations import TEXT
 from tests.support.real import netns
 
@@ -91,11 +85,11 @@ def test_a_host_may_be_a_name_and_lack_a_link():
 
 def test_init_finds_a_closed_port_on_the_second_link(network):
     shells = {1: Inside(network, 1, "counter"), 2: Inside(network, 2, "iifname eth1 udp dport 7400 drop")}
-    survey = SimpleNamespace(
-        facts=dict.fromkeys(NAMES, SimpleNamespace(running=False, platform=Platform())),
-        hosts=Hosts(NAMES, {node: Machine(shell, "") for node, shell in shells.items()}, print),
-        _asked=SimpleNamespace(names=NAMES),
-    )
-    Survey._let_meet(survey, CONFIG, 0)
-    with pytest.raises(ClusterError, match="new gets no datagrams from member"):
-        Survey._let_meet(survey, CONFIG, 1)
+    (found,) = firewall.closed_among_new_nodes(CONFIG, shells)
+    assert found.startswith("member does not reach new at UDP port 7400 of fd00:1::2 (no datagram arrives). ")
+    assert "firewall-cmd --permanent --add-port=7400-7416/tcp --add-port=7400/udp" in found
+
+
+def test_a_firewall_needs_no_state_for_datagrams(network):
+    shells = {node: Inside(network, node, "udp dport != 7400 drop") for node in NAMES}
+    assert firewall.closed_among_new_nodes(CONFIG, shells) == []

@@ -83,7 +83,7 @@ def test_machines_must_reach_each_other(cluster: Cluster) -> None:
         errors = cluster.refused()
     finally:
         cluster.machines.network.heal()
-    assert "gamma does not reach alpha at 10.0.0.1:7400: no answer" in errors
+    assert "gamma does not reach alpha at TCP port 7400 of 10.0.0.1 (no answer)" in errors
     assert "beta" not in errors.partition("\n")[2]
 
 

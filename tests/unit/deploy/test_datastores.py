@@ -20,7 +20,6 @@ from corral.deploy.adapters.platforms import Libvirt, Platform, Proxmox, Storage
 from corral.deploy.commands.luns import with_datastore
 from corral.deploy.disks.findings import Finding, Level
 from corral.deploy.disks.reservations import Report, UnitReport
-from corral.deploy.reach import checks
 from corral.deploy.steps.inspection import Inspection, lun_problems
 from corral.mount.imagereport import guest_in
 from corral.mount.options import parse as parse_options
@@ -160,12 +159,6 @@ def test_selinux_and_an_older_libvirt():
     assert platforms.preparation(host, [ISO], "corral") == ""
     other = replace(host, libvirt=replace(host.libvirt, user=64055))
     assert "107 on a, 64055 on b" in next(platforms.warnings({"a": host, "b": other}))
-
-
-def test_firewalld_is_named_with_its_command():
-    met = {1: checks.Met("", {"2": "no answer"}, [])}
-    (problem,) = checks.network_problems({1: "a", 2: "b"}, {2: "b:7400"}, met, CONFIG.open_ports, {2: "firewall-cmd"})
-    assert problem.endswith("For its firewalld: firewall-cmd")
 
 
 @pytest.mark.parametrize("path", ["/srv/vms", "/srv/vms.pve"])

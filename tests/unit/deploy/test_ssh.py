@@ -1,7 +1,7 @@
 """`corral init --ssh`: the answers of machines, what prevents a cluster, and the plan. No machine is needed."""
 
-import asyncio
 import subprocess
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -14,14 +14,16 @@ from corral.cli.main import main
 from corral.cli.setup.init import destination_of
 from corral.config.fence import manual_fencing
 from corral.config.schema import ClusterConfig, NodeConfig, load
-from corral.deploy.adapters.probe import Meeting
+from corral.deploy.adapters.reachability import Port, meet
+from corral.deploy.adapters.shell import Here
 from corral.deploy.commands import init as rollout
 from corral.deploy.commands.survey import Asked
 from corral.deploy.disks.judgement import Decision
 from corral.deploy.disks.samples import Sample
 from corral.deploy.facts import Facts
+from corral.deploy.firewall import taken_addresses
 from corral.deploy.reach import checks
-from corral.deploy.reach.checks import Login, Met
+from corral.deploy.reach.checks import Login
 from corral.deploy.reach.hosts import Hosts
 from corral.localcluster.layout import free_port
 
@@ -39,7 +41,7 @@ corral apt 3.11.2-1+b1
 """
 LOGIN = checks.parse_login("alpha", ANSWER)
 BARE = Facts(
-    python=(3, 11), machine="x86_64", libc="2.36", systemd=True, fuse=True, installed="", cluster="", state=False,
+    systemd=True, fuse=True, installed="", cluster="", state=False,
     running=False, mounted="", fstab="", hides="", disk=Sample(),
 )  # fmt: skip
 
@@ -118,30 +120,34 @@ def test_a_machine_shows_what_is_in_the_way(changes: dict[str, object], trouble:
     assert (trouble or "") in "".join(found)
 
 
-def test_a_firewall_is_named_with_its_machine_and_port() -> None:
-    addresses = {1: "192.0.2.1:7400", 2: "192.0.2.2:7400"}
-    met = {1: Met("", {}, ["2"]), 2: Met("", {"1": "no answer"}, ["1"])}
-    one, other = checks.network_problems(NAMES, addresses, met, lambda _: "all TCP ports and UDP port 7400")
-    assert one.startswith("alpha gets no datagrams from beta")
-    assert other.startswith("beta does not reach alpha at 192.0.2.1:7400: no answer. Let the firewall of alpha")
-    (used,) = checks.network_problems(NAMES, addresses, {1: Met("Address already in use", {}, []), 2: met[2]}, str)
-    assert "End the program that uses port 7400" in used
-
-
-async def hold(*present: str, seconds: float = 10) -> list[dict[str, object]]:
-    """A meeting of three nodes, of which only some are there."""
+def meeting(nodes: int, present: int, seconds: float) -> list[set[str]]:
+    """Returns what each node reports of the others, of which only the first ones are there."""
     taken: set[int] = set()
-    addresses = {node: f"127.0.0.1:{free_port(taken)}" for node in "123"}
-    return await asyncio.gather(*(Meeting(node, addresses).hold(seconds) for node in present))
+    numbers = [free_port(taken) for _ in range(nodes)]
+    ports = [Port(protocol, "127.0.0.1", number) for number in numbers for protocol in ("TCP", "UDP")]
+
+    def take_part(number: int) -> set[str]:
+        own = [port for port in ports if port.number == number]
+        return set(meet([port for port in ports if port not in own], seconds, own, nodes - 1)) - {""}
+
+    with ThreadPoolExecutor(present) as threads:
+        return list(threads.map(take_part, numbers[:present]))
 
 
 def test_nodes_that_reach_each_other_meet() -> None:
-    assert asyncio.run(hold("1", "2", "3")) == 3 * [{"listen": "", "unreached": {}, "unheard": []}]
+    assert meeting(8, 8, 60) == 8 * [set()]
 
 
 def test_a_node_that_is_not_there_is_missed() -> None:
-    for answer in asyncio.run(hold("1", "2", seconds=0.5)):
-        assert answer == {"listen": "", "unreached": {"3": "connection refused"}, "unheard": ["3"]}
+    assert meeting(2, 1, 0.2) == [{"connection refused"}]
+
+
+@pytest.mark.parametrize("protocol", ["TCP", "UDP"])
+def test_a_port_of_another_program_is_named(protocol) -> None:
+    entry = NodeConfig(1, f"127.0.0.1:{free_port(set())}", links=("127.0.0.2",))
+    with Port(protocol, "127.0.0.2", entry.port).bound():
+        found = taken_addresses(Here("alpha"), entry)
+    assert found == {1: f"alpha: corrald cannot listen at 127.0.0.2:{entry.port}: address already in use"}
 
 
 # --- plan ------------------------------------------------------------------------------------------------------------

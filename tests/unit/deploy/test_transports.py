@@ -17,8 +17,7 @@ def test_ports_are_probed_and_named_only_for_tcp(monkeypatch, transport):
     config = replace(config_of(1), comm=CommTable(transport))
     monkeypatch.setattr(checks, "machine_problems", lambda *_: ())
     monkeypatch.setattr(Machine, "examine", lambda *_, **__: SimpleNamespace(cluster="", running=False))
-    monkeypatch.setattr(Machine, "_probe", lambda *_: '{"listen": "", "unreached": {}, "unheard": []}')
     shell = SimpleNamespace(name="new", python="python3", run=lambda *_, **__: '["refused", ""]')
     problems = list(Machine(shell, "/opt").problems(config, 2, (), [1]))
-    assert len(problems) == (transport == "tcp")
+    assert len(problems) == 2 * (transport == "tcp")  # One port is taken, and one is closed.
     assert ("TCP" in firewall_lines(config)[0]) == (transport == "tcp")

@@ -58,7 +58,6 @@ class Platform(msgspec.Struct, frozen=True):
     proxmox: Proxmox | None = None
     libvirt: Libvirt | None = None
     selinux_denies: bool = False
-    firewalld: bool = False
 
     @property
     def mount_options(self) -> list[str]:

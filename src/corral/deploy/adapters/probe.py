@@ -2,21 +2,18 @@
 
 `corral init --ssh` sends this file to machines that have no corral yet. So it uses only the standard library.
 
+    python3 - identify                            which node the machine is, and whether it runs
     python3 - examine PREFIX DEVICE MOUNTPOINT PROGRAM...
-                                                  what is there; DEVICE and MOUNTPOINT may be empty
-    python3 - meet NODE SECONDS N=HOST:PORT ...   whether the nodes reach each other at these addresses
-    python3 - call ADDRESS N=HOST:PORT ...        whether a new node can listen at ADDRESS, and reaches these members
+                                                  what is there; each of the first three may be empty
     python3 - examine_disk DEVICE IMAGE BLOCK...  a sample of a disk, which may be a file if IMAGE is not empty
 """
 
-import asyncio
 import base64
 import contextlib
 import errno
 import json
 import mmap
 import os
-import platform
 import re
 import shutil
 import socket
@@ -31,7 +28,6 @@ from typing import Any
 BLOCK = 4096
 HEAD = 17 * BLOCK  # These bytes end with the superblock.
 EDGE = 1 << 20  # These bytes at each end of a disk are zero if it is unused.
-CALL_SECONDS = 3
 CLAIM_TRIES = 10
 FAILED = "\0"  # No command prints this.
 FUSE = "/dev/fuse"
@@ -54,18 +50,20 @@ print(str(tomllib.load(sys.stdin.buffer)["cluster"]["uuid"])[:100], end="")
 """
 
 
-def examine(prefix: str, device: str, mountpoint: str, *programs: str) -> dict[str, Any]:
+def identify() -> dict[str, Any]:
     return {
-        "python": list(sys.version_info[:2]),
-        "machine": platform.machine(),
-        "libc": platform.libc_ver()[1],
         "systemd": os.path.isdir("/run/systemd/system"),
-        "fuse": os.path.exists(FUSE),
-        "installed": _installed(prefix),
         "cluster": _cluster(),
         "state": os.path.exists(STATE),
         "nodes": _nodes(),
         "running": _is_running(),
+    }
+
+
+def examine(prefix: str, device: str, mountpoint: str, *programs: str) -> dict[str, Any]:
+    return identify() | {
+        "fuse": os.path.exists(FUSE),
+        "installed": _installed(prefix) if prefix else "",
         "mounted": _mounted(mountpoint) if mountpoint else "",
         "dead": bool(mountpoint) and _mounted(mountpoint) == "fuse.corral" and _is_dead(mountpoint),
         "fstab": _fstab(mountpoint) if mountpoint else "",
@@ -89,7 +87,7 @@ def _cluster() -> str:
     """The identity of the cluster to which this machine belongs."""
     try:
         with open(CONFIG, "rb") as file:
-            command = [sys.executable, "-I", "-c", READ_UUID]
+            command = [sys.executable, "-IS", "-c", READ_UUID]
             return subprocess.run(command, stdin=file, capture_output=True, text=True, timeout=20, check=True).stdout
     except FileNotFoundError:
         return ""
@@ -165,7 +163,7 @@ def _fstab(mountpoint: str) -> str:
     return ""
 
 
-# --- Proxmox VE, libvirt, SELinux and firewalld ----------------------------------------------------------------------
+# --- Proxmox VE, libvirt and SELinux ---------------------------------------------------------------------------------
 
 
 def examine_platform() -> dict[str, Any]:
@@ -173,7 +171,6 @@ def examine_platform() -> dict[str, Any]:
         "proxmox": _proxmox() if shutil.which("pvesm") else None,
         "libvirt": _libvirt() if os.path.exists(QEMU_CONF) else None,
         "selinux_denies": _text(FUSE_BOOLEAN).startswith("0"),
-        "firewalld": _output("firewall-cmd", "--state") == "running",
     }
 
 
@@ -237,7 +234,7 @@ def examine_disk(device: str, may_be_image: str = "", *blocks: str) -> dict[str,
     return {
         "size": size,
         "head": _encoded(first[:HEAD]),
-        "blank": not (first[HEAD:] + last).strip(b"\0"),
+        "blank": all(part == bytes(len(part)) for part in (first[HEAD:], last)),
         "copies": copies,
         "signatures": _signatures(device),
         "used": _is_used(device),
@@ -291,142 +288,7 @@ def _links(device: str) -> list[str]:
     return [name for name in names if os.path.realpath(name) == os.path.realpath(device)]
 
 
-# --- the network -----------------------------------------------------------------------------------------------------
-
-
-def meet(node: str, seconds: str, ports: str, *nodes: str) -> dict[str, Any]:
-    addresses = dict(entry.split("=", 1) for entry in nodes)
-    return asyncio.run(Meeting(node, addresses, int(ports)).hold(float(seconds)))
-
-
-def call(address: str, *members: str) -> dict[str, Any]:
-    listen, unreached = "", {}
-    try:
-        for kind in (socket.SOCK_STREAM, socket.SOCK_DGRAM) if address else ():
-            family, *_, place = socket.getaddrinfo(*_split(address), type=kind)[0]
-            with socket.socket(family, kind) as own:
-                own.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, kind == socket.SOCK_STREAM)
-                own.bind(place)
-    except OSError as error:
-        listen = error.strerror or str(error)
-    for node, _, other in (member.partition("=") for member in members):
-        try:
-            socket.create_connection(_split(other), timeout=CALL_SECONDS).close()
-        except OSError as error:
-            unreached[node] = _reason(error)
-    return {"listen": listen, "unreached": unreached, "unheard": []}
-
-
-class Meeting:
-    """Listens at this node's address as corrald will, and calls all others. Participants of a cluster listen at the
-    `ports` after that, or at any with 0, so each node has such a port here too: the last one that is free."""
-
-    def __init__(self, node: str, addresses: dict[str, str], ports: int = 0) -> None:
-        self._node = node
-        self._ports = ports
-        self._host, self._port = _split(addresses[node])
-        self._others = {other: _split(address) for other, address in addresses.items() if other != node}
-        self._second = 0
-        self._called_by: set[str] = set()
-        self._heard_from: set[str] = set()
-        self._errors = dict.fromkeys(self._others, "no answer")
-
-    async def hold(self, seconds: float) -> dict[str, Any]:
-        loop = asyncio.get_running_loop()
-        try:
-            first = await asyncio.start_server(self._announce, self._host, self._port)
-            second = await self._listen_as_participant()
-            datagrams, _ = await loop.create_datagram_endpoint(
-                lambda: Datagrams(self._heard_from), local_addr=(self._host, self._port)
-            )
-        except OSError as error:
-            return {"listen": error.strerror or str(error), "unreached": {}, "unheard": []}
-        self._second = second.sockets[0].getsockname()[1]
-        calls = [asyncio.ensure_future(self._call(other)) for other in self._others]
-        deadline = loop.time() + seconds
-        last_turn = 5  # datagrams for nodes that have not heard this node yet
-        while loop.time() < deadline and last_turn:
-            for address in self._others.values():
-                with contextlib.suppress(OSError):
-                    datagrams.sendto(self._node.encode(), address)
-            last_turn -= self._is_complete()
-            await asyncio.sleep(0.1)
-        for call in calls:
-            call.cancel()
-        datagrams.close()
-        first.close()
-        second.close()
-        unreached = {other: error for other, error in self._errors.items() if error}
-        return {"listen": "", "unreached": unreached, "unheard": sorted(set(self._others) - self._heard_from)}
-
-    async def _listen_as_participant(self) -> asyncio.Server:
-        for port in range(self._port + self._ports, self._port + 1, -1):
-            with contextlib.suppress(OSError):
-                return await asyncio.start_server(self._note, self._host, port)
-        return await asyncio.start_server(self._note, self._host, self._port + 1 if self._ports else 0)
-
-    def _is_complete(self) -> bool:
-        others = set(self._others)
-        return not any(self._errors.values()) and others <= self._called_by and others <= self._heard_from
-
-    async def _announce(self, _reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        writer.write(b"%d\n" % self._second)
-        writer.close()
-
-    async def _note(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self._called_by.add((await reader.read(20)).decode(errors="replace"))
-        writer.close()
-
-    async def _call(self, other: str) -> None:
-        """Calls another node until it has reached both of its ports."""
-        host, port = self._others[other]
-        while True:
-            try:
-                async with asyncio.timeout(2):
-                    reader, writer = await asyncio.open_connection(host, port)
-                    second = int(await reader.readline())
-                    writer.close()
-            except (OSError, ValueError) as error:
-                self._errors[other] = _reason(error)
-            else:
-                try:
-                    async with asyncio.timeout(2):
-                        _, writer = await asyncio.open_connection(host, second)
-                        writer.write(self._node.encode())
-                        writer.close()
-                except OSError as error:
-                    self._errors[other] = f"port {second}: {_reason(error)}"
-                else:
-                    self._errors[other] = ""
-                    return
-            await asyncio.sleep(0.1)
-
-
-class Datagrams(asyncio.DatagramProtocol):
-    def __init__(self, heard_from: set[str]) -> None:
-        self._heard_from = heard_from
-
-    def datagram_received(self, data: bytes, addr: Any) -> None:
-        if len(data) <= 20:
-            self._heard_from.add(data.decode(errors="replace"))
-
-
-def _split(address: str) -> tuple[str, int]:
-    host, _, port = address.rpartition(":")
-    return host.strip("[]"), int(port)
-
-
-def _reason(error: Exception) -> str:
-    if isinstance(error, TimeoutError):
-        return "no answer"
-    if isinstance(error, OSError):
-        return os.strerror(error.errno).lower() if error.errno and error.errno > 0 else str(error)
-    return "another program answers"
-
-
-COMMANDS: dict[str, Callable[..., dict[str, Any]]] = {
-    each.__name__: each for each in (examine, examine_disk, meet, call)
-}
+COMMANDS: dict[str, Callable[..., dict[str, Any]]] = {each.__name__: each for each in (identify, examine, examine_disk)}
 
 if __name__ == "__main__":
     print(json.dumps(COMMANDS[sys.argv[1]](*sys.argv[2:])))  # noqa: T201  (this file runs alone on another machine)

@@ -137,7 +137,7 @@ class WholeCluster:
 
     def _identify(self, machine: Machine, node: NodeId) -> ClusterConfig:
         config = machine.configuration()
-        if config.name != self._config.name or node not in machine.examine().nodes:
+        if config.name != self._config.name or node not in machine.identify().nodes:
             raise ClusterError(f"this is not the machine of node {node} of the cluster {self._config.name}")
         return config
 

@@ -200,5 +200,5 @@ class ThisMachine:
     def finish(self, config: ClusterConfig, node: NodeId, shares: Sequence[Share]) -> None:
         if self._mounts:
             self._machine.mount(config, shares, self._tell)
-        if not self._machine.examine().systemd:
+        if not self._machine.identify().systemd:
             self._tell(f"no systemd runs here; start at each boot: {unit.command(sys.prefix, node)}")

@@ -16,12 +16,11 @@ from corral.base.troubles import lines_of, refuse
 from corral.config.datastores import NAME, DatastoreConfig
 from corral.config.schema import LINKS_MAX, ClusterConfig, load
 from corral.config.text import checked, is_edited
-from corral.deploy import agents
+from corral.deploy import agents, firewall
 from corral.deploy.adapters import platforms
 from corral.deploy.disks import judgement
 from corral.deploy.disks.judgement import Decision, NeedsRepair
 from corral.deploy.facts import Facts
-from corral.deploy.firewall import firewalld_command
 from corral.deploy.reach import checks
 from corral.deploy.reach.checks import Login
 from corral.deploy.reach.hosts import Hosts
@@ -29,8 +28,6 @@ from corral.deploy.reach.login import LoggedIn, on_each
 from corral.deploy.reach.machine import Machine
 from corral.deploy.shares import Share
 from corral.deploy.waiting import Tell
-
-MEET_SECONDS: Final = 12.0  # only when a node is not reached
 
 Configure = Callable[[Mapping[NodeId, str]], ClusterConfig]  # from the address of each node
 
@@ -175,8 +172,8 @@ class Survey:
             except ClusterError as error:
                 troubles += lines_of(error)
         refuse(troubles)
-        for link in range(LINKS_MAX):
-            self._let_meet(config, link)
+        if uses_ip(config.comm.provider):
+            self._test_ports(config)
 
     def _judge(self, config: ClusterConfig, wanted: DatastoreConfig) -> None:
         samples = {self._asked.names[node]: fact.disk for node, fact in self.facts.items() if fact.disk is not None}
@@ -185,18 +182,16 @@ class Survey:
         known = (each for each in config.datastores if each.mountpoint == wanted.mountpoint)
         self.filesystem = next(known, msgspec.structs.replace(wanted, device=device))
 
-    def _let_meet(self, config: ClusterConfig, link: int) -> None:
-        """Nodes that are not running yet listen at their addresses on one link, and call each other."""
-        waiting = [config.node(node) for node, fact in self.facts.items() if not fact.running]
-        addresses = {each.id: address for each in waiting for address in each.addresses[link : link + 1] if address}
-        if len(addresses) < 2 or not uses_ip(config.comm.provider):
-            return
-        met = self.hosts.only(*addresses).run(
-            "call the others",
-            lambda node, host: host.meet(node, MEET_SECONDS, config.ports or 0, addresses),
-            quiet=True,
+    def _test_ports(self, config: ClusterConfig) -> None:
+        """Nodes that are not running yet listen at their addresses, and call each other."""
+        shells = {node: self.shells[node] for node, fact in self.facts.items() if not fact.running}
+        taken = self.hosts.only(*shells).run(
+            "try the ports", lambda node, _: firewall.taken_addresses(shells[node], config.node(node)), quiet=True
         )
-        firewalld = {
-            node: firewalld_command(config, node) for node, fact in self.facts.items() if fact.platform.firewalld
-        }
-        refuse(checks.network_problems(self._asked.names, addresses, met, config.open_ports, firewalld))
+        refuse(
+            f"{problem}. End the program that uses the port (`ss -lnp`), or choose addresses and ports with --node"
+            for problems in taken.values()
+            for problem in problems.values()
+        )
+        if closed := firewall.closed_among_new_nodes(config, shells):
+            refuse([*closed, "If the nodes should use other addresses, name them with --node"])

@@ -2,13 +2,13 @@
 
 import ipaddress
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from statistics import median_low
-from typing import Annotated, Final, TypeVar
+from typing import Final, TypeVar
 
 import msgspec
 
-from corral.base.endpoints import bracketed, port_of
+from corral.base.endpoints import bracketed
 from corral.base.errors import ClusterError
 from corral.base.ids import NodeId
 from corral.deploy import agents
@@ -19,7 +19,6 @@ from corral.deploy.facts import Facts, mount_problems
 CLOCKS_APART: Final = 60  # seconds
 PYTHON: Final = (3, 11)
 
-Short = Annotated[str, msgspec.Meta(max_length=4096)]
 S = TypeVar("S")
 
 # The first command on a machine. It needs a shell, and neither root nor Python.
@@ -132,14 +131,6 @@ def _is_local(address: str) -> bool:
         return False
 
 
-class Met(msgspec.Struct, frozen=True):
-    """The answer of `probe.py meet` and `probe.py call`."""
-
-    listen: Short
-    unreached: dict[str, Short]
-    unheard: list[Short]
-
-
 def decode(name: str, output: str, kind: type[S]) -> S:
     """Reads the last line, because a login shell may print others before it. Raises ClusterError."""
     try:
@@ -177,37 +168,3 @@ def share_problems(name: str, facts: Facts, table: str, device: str, mountpoint:
     elif judge(facts.disk).table != table:
         yield f"{name}: {device} does not have the filesystem {table}; {advice}"
     yield from (f"{name}: {problem}" for problem in mount_problems(facts, device, mountpoint))
-
-
-def network_problems(
-    names: Mapping[NodeId, str],
-    addresses: Mapping[NodeId, str],
-    met: Mapping[NodeId, Met],
-    open_ports: Callable[[NodeId], str],
-    firewalld: Mapping[NodeId, str] = {},
-) -> Iterator[str]:
-    """`firewalld` has the command that opens the ports, for each machine on which firewalld runs."""
-    for node, answer in met.items():
-        if answer.listen:
-            port = port_of(addresses[node])
-            yield (
-                f"{names[node]}: corrald cannot listen at {addresses[node]}: {answer.listen.lower()}. End the program "
-                f"that uses port {port} (`ss -lnp`), or choose addresses and ports with --node"
-            )
-    if any(answer.listen for answer in met.values()):
-        return  # the others cannot have reached that machine
-    for node, answer in met.items():
-        for other, reason in answer.unreached.items():
-            target = int(other)
-            yield (
-                f"{names[node]} does not reach {names[target]} at {addresses[target]}: {reason}. Let the firewall of "
-                f"{names[target]} admit {open_ports(target)} from the "
-                "other nodes, or choose other addresses with --node"
-                + f". For its firewalld: {firewalld.get(target)}"
-                * (target in firewalld)
-            )
-        for other in answer.unheard:
-            if other not in answer.unreached:
-                port = port_of(addresses[node])
-                sender = names[int(other)]
-                yield f"{names[node]} gets no datagrams from {sender}; let its firewall admit UDP port {port}"

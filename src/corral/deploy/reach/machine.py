@@ -20,10 +20,9 @@ from corral.corrald.fstab import NO_MOUNT
 from corral.deploy import agents, archives, firewall
 from corral.deploy.adapters import probe
 from corral.deploy.adapters.shell import Failed, Shell
-from corral.deploy.facts import Facts
+from corral.deploy.facts import Facts, Identity
 from corral.deploy.firststate import first_states
 from corral.deploy.reach import checks, scripts
-from corral.deploy.reach.checks import Met
 from corral.deploy.reach.hosts import Failures, Outdated
 from corral.deploy.shares import Share
 from corral.deploy.steps.requests import Follow, Leave, Place, Step
@@ -48,12 +47,15 @@ class Machine:
         self._shell = shell
         self._prefix = prefix
 
+    def identify(self) -> Identity:
+        return checks.decode(self.name, self._probe("identify"), Identity)
+
     def examine(self, share: Share | None = None, programs: Sequence[str] = ()) -> Facts:
         place = ("", "") if share is None else (share.device, share.mountpoint)
         return checks.decode(self.name, self._probe("examine", self._prefix, *place, *programs), Facts)
 
     def _probe(self, *arguments: str) -> str:
-        script = f"exec {shlex.join([self._shell.python, '-', *arguments])}"
+        script = f"exec {shlex.join([self._shell.python, '-IS', '-', *arguments])}"
         return self._shell.run(script, given=Path(probe.__file__), seconds=PROBE_SECONDS)
 
     def _run(self, script: str, given: Path | None = None) -> str:
@@ -84,10 +86,9 @@ class Machine:
     def _network_problems(
         self, config: ClusterConfig, node: NodeId, members: Collection[NodeId], facts: Facts
     ) -> Iterator[str]:
-        for link, address in enumerate(() if facts.running else config.node(node).addresses):
-            if address and (why := checks.decode(self.name, self._probe("call", address), Met).listen):
-                option = "--link" if link else "--address"
-                yield f"{self.name}: corrald cannot listen at {address}: {why.lower()}; choose another {option}"
+        if not facts.running:
+            for link, problem in firewall.taken_addresses(self._shell, config.node(node)).items():
+                yield f"{problem}; choose another {'--link' if link else '--address'}"
         yield from firewall.closed_at_members(self._shell, config, node, members)
 
     def closed_ports(self, config: ClusterConfig, member: NodeId, node: NodeId, new: Shell) -> list[str]:
@@ -96,13 +97,13 @@ class Machine:
 
     def has_files(self, config: ClusterConfig, node: NodeId) -> bool:
         """Returns whether corrald has run here as that node."""
-        facts = self.examine()
+        facts = self.identify()
         return facts.belongs_to(config.uuid) and node in facts.nodes
 
     def furnish(self, config: ClusterConfig, node: NodeId, credentials: Mapping[str, bytes]) -> None:
         """Gives the machine its configuration, its certificate and its units. It gets no first state. The files of a
         removed node of this cluster are set aside first."""
-        facts = self.examine()
+        facts = self.identify()
         if facts.cluster == config.uuid and facts.nodes and not set(facts.nodes) & set(config.node_ids):
             self.stop()
             self.set_aside()
@@ -115,7 +116,7 @@ class Machine:
         self._run(scripts.UNPACK, archive)
 
     def start(self, node: NodeId) -> None:
-        facts = self.examine()
+        facts = self.identify()
         if not facts.running:
             self._run(scripts.start_script(self._prefix, node, facts))
 
@@ -160,13 +161,8 @@ class Machine:
         """Returns the text of `corral status`."""
         return self._corral("status || true")
 
-    def meet(self, node: NodeId, seconds: float, ports: int, addresses: Mapping[NodeId, str]) -> Met:
-        """Listens at the address of `node` as corrald will, and calls the others, which do the same."""
-        given = [f"{other}={address}" for other, address in addresses.items()]
-        return checks.decode(self.name, self._probe("meet", str(node), f"{seconds:g}", str(ports), *given), Met)
-
     def is_running(self) -> bool:
-        return self.examine().running
+        return self.identify().running
 
     def stop(self) -> None:
         self.perform(Leave())
@@ -185,9 +181,7 @@ class Machine:
 
     def reaches(self, entries: Sequence[NodeConfig]) -> list[NodeConfig]:
         """Returns those nodes whose corrald accepts a connection from this machine."""
-        called = (f"{entry.id}={entry.address}" for entry in entries)
-        unreached = checks.decode(self.name, self._probe("call", "", *called), Met).unreached
-        return [entry for entry in entries if str(entry.id) not in unreached]
+        return firewall.accepting(self._shell, entries)
 
     def restart_as_new(self, config: ClusterConfig, node: NodeId) -> None:
         """Gives a stopped node the configuration and the first state of a new cluster. It keeps its certificate."""

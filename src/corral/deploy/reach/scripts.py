@@ -12,7 +12,7 @@ from corral.base.ids import NodeId
 from corral.corrald import fstab
 from corral.deploy.adapters import units as unit
 from corral.deploy.archives import STATE
-from corral.deploy.facts import Facts
+from corral.deploy.facts import Facts, Identity
 
 # The state comes last and at once. With it, the node has all its files, and never gets its first state again.
 UNPACK: Final = f"""\
@@ -100,7 +100,7 @@ def filled(script: str, **words: object) -> str:
     return re.sub(rf"\b({'|'.join(words)})\b", lambda match: str(words[match[1]]), script)
 
 
-def start_script(prefix: str, node: NodeId, facts: Facts) -> str:
+def start_script(prefix: str, node: NodeId, facts: Identity) -> str:
     quoted = shlex.quote(prefix)
     return SYSTEMD if facts.systemd else filled(WITHOUT_SYSTEMD, COMMAND=unit.command(quoted, node), PREFIX=quoted)
 

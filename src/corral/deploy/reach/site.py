@@ -74,7 +74,7 @@ class InstalledSite:
     def _stopped_node(self) -> NodeId:
         if self._ways.socket != DEFAULT_SOCKET or not os.access(CONFIGURATION, os.R_OK):
             return 0
-        facts = Machine(Here(), sys.prefix).examine()
+        facts = Machine(Here(), sys.prefix).identify()
         is_own = self._config is None or self._config.uuid == facts.cluster
         return facts.nodes[0] if is_own and len(facts.nodes) == 1 else 0
 
@@ -127,7 +127,7 @@ class InstalledSite:
         machine = self.machine(entry)
         if node == self._here:
             return machine
-        facts = machine.examine()
+        facts = machine.identify()
         if facts.cluster != config.uuid or not (facts.nodes == [node] or self._answers_as(entry)):
             raise NoSuchMachine(f"{self._destination(entry)} is not the machine of node {node}; name it with --ssh")
         return machine
@@ -293,7 +293,7 @@ class SshNewcomer:
     def finish(self, config: ClusterConfig, node: NodeId, shares: Sequence[Share]) -> None:
         if self._mounts:
             self._machine.mount(config, shares, self._tell)
-        if not self._machine.examine().systemd:
+        if not self._machine.identify().systemd:
             self._tell(
                 f"no systemd runs on {self._wanted.name}; start at each boot: {unit.command(self._prefix, node)}"
             )

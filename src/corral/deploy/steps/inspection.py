@@ -1,7 +1,6 @@
 """Examines a host and a LUN before the LUN becomes a datastore. Nothing here writes, and no corrald needs to run."""
 
 import asyncio
-import sys
 from collections.abc import Iterator
 from typing import Final
 
@@ -57,7 +56,7 @@ def inspect(socket: str, datastore: DatastoreConfig, disk_timeout: float) -> Ins
     sample = lun.read(socket, device)
     if is_local:
         return Inspection(sample=sample)
-    facts = replace(msgspec.convert(probe.examine(sys.prefix, "", datastore.mountpoint), Facts), disk=sample)
+    facts = replace(msgspec.convert(probe.examine("", "", datastore.mountpoint), Facts), disk=sample)
     problems = [*mount_problems(facts, device, datastore.mountpoint), *platforms.problems(facts.platform, datastore)]
     if sample.error or not device_number(device):
         return Inspection(problems=problems, sample=sample)
