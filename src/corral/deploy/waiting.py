@@ -3,7 +3,7 @@
 import asyncio
 import time
 from collections.abc import Callable, Iterable
-from typing import Final
+from typing import Final, TypeVar
 
 from corral.asking import answer_to
 from corral.base.causes import unpacked
@@ -13,6 +13,8 @@ from corral.ipc.answers import MEMBERSHIP, MembershipState
 from corral.ipc.condition import MountCondition, MountState
 from corral.monitor.snapshot import Snapshot, snapshot_at
 from corral.monitor.status import mounts_in, remedy_for
+
+T = TypeVar("T")
 
 WAIT_SECONDS: Final = 90.0  # This is the default limit of each wait for the cluster.
 LOOK_SECONDS: Final = 0.1
@@ -27,14 +29,24 @@ def is_late(mounts: Iterable[MountCondition]) -> bool:
     return any(each.state is MountState.NOT_ANSWERING for each in mounts)
 
 
+def steady(look: Callable[[], T], late: Callable[[T], object]) -> T:
+    """Returns a state for a decision. It looks again for LATE_SECONDS while a part of that state is late."""
+    began = time.monotonic()
+    while late(state := look()) and time.monotonic() < began + LATE_SECONDS:
+        _pause(began)
+    return state
+
+
+def _pause(began: float) -> None:
+    """Each look costs the members time, so the pauses of a wait grow up to a second."""
+    time.sleep(min(LOOK_SECONDS + (time.monotonic() - began) / 10, 1))
+
+
 def steady_snapshot(socket: str) -> Snapshot:
-    """Returns the state of all members for a decision. It asks again for LATE_SECONDS while a mount is late."""
-    deadline = time.monotonic() + LATE_SECONDS
-    while True:
-        snapshot = asyncio.run(snapshot_at(socket))
-        if time.monotonic() > deadline or not any(is_late(mounts_in(each) or ()) for each in snapshot.known.values()):
-            return snapshot
-        time.sleep(LOOK_SECONDS)
+    return steady(
+        lambda: asyncio.run(snapshot_at(socket)),
+        lambda snapshot: any(is_late(mounts_in(each) or ()) for each in snapshot.known.values()),
+    )
 
 
 def wait_joined(socket: str, node: NodeId, tell: Tell, seconds: float = WAIT_SECONDS) -> None:
@@ -76,7 +88,7 @@ def wait_until(pending: Callable[[], Wait | None], tell: Tell, seconds: float) -
         if not reported and time.monotonic() > since + QUIET_SECONDS:
             reported = True
             tell(f"waiting for {words}")
-        time.sleep(LOOK_SECONDS)
+        _pause(began)
 
 
 def wait_configured(socket: str, version: int, node: NodeId | None, tell: Tell, seconds: float) -> None:

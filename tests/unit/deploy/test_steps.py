@@ -165,7 +165,7 @@ def test_a_busy_host_is_asked_again_for_its_mounts(monkeypatch):
     assert waiting.steady_snapshot("").known == {1: answered}
     monkeypatch.setattr(member, "answer_to", Mock(side_effect=[busy, late, answered, busy]))
     assert member.mounts_of("") is answered.condition.mounts
-    monkeypatch.setattr(member, "LATE_SECONDS", 0)
+    monkeypatch.setattr("corral.deploy.waiting.LATE_SECONDS", 0)
     with pytest.raises(ClusterError, match="not known: it takes too long"):
         member.mounts_of("")
 

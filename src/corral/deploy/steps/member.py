@@ -27,7 +27,7 @@ from corral.deploy.disks import reservations
 from corral.deploy.disks.reservations import Action
 from corral.deploy.shares import Share, is_usable
 from corral.deploy.steps import restarting
-from corral.deploy.waiting import LATE_SECONDS, is_late, steady_snapshot
+from corral.deploy.waiting import is_late, steady, steady_snapshot
 from corral.fuse.ioctl import journals
 from corral.fuse.mounttable import mounted_at
 from corral.fuse.users import named, users_of
@@ -47,13 +47,11 @@ LOOK_SECONDS: Final = 0.2
 
 
 def mounts_of(socket: str) -> tuple[MountCondition, ...]:
-    """On a busy host, corrald or a mount may miss the time for its answer. So this asks again for LATE_SECONDS. Raises
-    ClusterError."""
-    deadline = time.monotonic() + LATE_SECONDS
-    while (condition := answer_to(NODE_STATE, socket).condition) is not None and time.monotonic() < deadline:
-        if not condition.mounts_error and not is_late(condition.mounts):
-            break
-        time.sleep(LOOK_SECONDS)
+    """Raises ClusterError. On a busy host, corrald itself may miss the time for reading its mounts."""
+    condition = steady(
+        lambda: answer_to(NODE_STATE, socket).condition,
+        lambda found: found is not None and (found.mounts_error or is_late(found.mounts)),
+    )
     if condition is None or condition.mounts_error:
         reason = "its corrald is too old; upgrade it" if condition is None else condition.mounts_error
         raise ClusterError(f"the mounts of the node are not known: {reason}")
