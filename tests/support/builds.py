@@ -26,7 +26,8 @@ DEBIAN_TOOLS = ("dpkg-buildpackage", "dh", "lintian", "mmdebstrap")
 def _environment() -> dict[str, str]:
     """Returns the environment of a build. It names the cache, because debhelper changes the home directory."""
     cache = {"CCACHE_DIR": str(Path.home() / ".cache/ccache"), "CCACHE_NOHASHDIR": "1"}
-    return cache | os.environ | {"PATH": f"/usr/lib/ccache:{os.environ['PATH']}"}
+    packing = {"DEB_BUILD_OPTIONS": "noautodbgsym", "DPKG_DEB_COMPRESSOR_LEVEL": "1"}
+    return cache | packing | os.environ | {"PATH": f"/usr/lib/ccache:{os.environ['PATH']}"}
 
 
 def _files(*places: str) -> list[str]:

@@ -8,6 +8,7 @@ import re
 import tokenize
 from collections import Counter
 from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -39,6 +40,7 @@ def name(path: Path) -> str:
 # --- invariants ------------------------------------------------------------------------------------------------------
 
 
+@cache
 def cited() -> dict[str, str]:
     """Every invariant that code or tests name, with one file that does."""
     found: dict[str, str] = {}
@@ -48,6 +50,7 @@ def cited() -> dict[str, str]:
     return found
 
 
+@cache
 def documented() -> list[str]:
     page = (ROOT / "docs/internals/invariants.md").read_text()
     return re.findall(rf"^\| ({INVARIANT.pattern}) \|", page, flags=re.M)
@@ -128,13 +131,25 @@ PLAIN = [
 ]
 
 
-def statements(path: Path) -> Iterator[ast.AST]:
-    """Yields all statements of a module. A walk through their expressions would take most of the time."""
-    waiting: list[ast.AST] = [ast.parse(path.read_text())]
+@cache
+def statements(path: Path) -> list[ast.AST]:
+    """Returns the docstrings, the imports and the heads of the functions of a module. Whole trees would need too much
+    memory, and a walk through their expressions too much time."""
+    found, waiting = [], [ast.parse(path.read_text())]
     while waiting:
-        yield (node := waiting.pop())
+        node = waiting.pop()
         for field in ("body", "orelse", "finalbody", "handlers", "cases"):
-            waiting += getattr(node, field, ())
+            waiting += vars(node).pop(field, ())
+        match node:
+            case (
+                ast.Expr(ast.Constant(str()))
+                | ast.Import()
+                | ast.ImportFrom()
+                | ast.FunctionDef()
+                | ast.AsyncFunctionDef()
+            ):
+                found.append(node)
+    return found
 
 
 def prose(path: Path) -> Iterator[str]:
@@ -144,7 +159,7 @@ def prose(path: Path) -> Iterator[str]:
         yield from re.sub(r"```.*?```", "", text, flags=re.DOTALL).split("\n\n")
         return
     for node in statements(path):
-        if isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant) and isinstance(node.value.value, str):
+        if isinstance(node, ast.Expr):
             yield node.value.value
     comments = [
         token for token in tokenize.generate_tokens(io.StringIO(text).readline) if token.type == tokenize.COMMENT

@@ -25,13 +25,15 @@ TIMEOUT = 120.0  # seconds; a story that is well takes a fraction of it, also on
 
 
 def until(condition: Callable[[], Any], what: str, seconds: float = TIMEOUT) -> Any:
+    """A condition that starts a program would occupy a processor, so the pause is as long as the look, up to 1 s."""
     end = time.monotonic() + seconds
     while True:
+        began = time.monotonic()
         found = condition()
         if found:
             return found
         assert time.monotonic() < end, f"waited {seconds:g} s for {what}"
-        time.sleep(0.05)
+        time.sleep(min(max(0.05, time.monotonic() - began), 1))
 
 
 def give_up(directory: Path) -> None:
