@@ -93,12 +93,15 @@ async def ask_inventories(
 
 
 def datastores_in(snapshot: Snapshot, inventories: Mapping[str, Inventory]) -> list[ShownDatastore]:
-    found = []
-    stopped = {each.name for each in configured_datastores(snapshot) or () if each.stopped}
+    """Returns the mounted filesystems and the configured datastores, in the order of their names."""
+    found = {
+        each.name: ShownDatastore(each.name, each.device, each.mountpoint, stopped=each.stopped)
+        for each in configured_datastores(snapshot) or ()
+    }
     for name, mounts in mounts_by_filesystem(snapshot).items():
         first = mounts.get(snapshot.asked) or next(iter(mounts.values()))
         shown = ShownDatastore(name, first.device, first.mountpoint, list(map(snapshot.name_of, mounts)))
-        shown.stopped = name in stopped
+        shown.stopped = name in found and found[name].stopped
         # A node knows its own changes before the others do, so the least free space counts.
         if spaces := [(each.free_bytes, each.size_bytes) for each in mounts.values() if each.size_bytes]:
             free, shown.size = min(spaces)
@@ -109,5 +112,5 @@ def datastores_in(snapshot: Snapshot, inventories: Mapping[str, Inventory]) -> l
         if (inventory := inventories.get(name)) is not None:
             shown.images, shown.provisioned, shown.shared = inventory.images, inventory.provisioned, inventory.shared
             shown.largest, shown.is_whole = inventory.largest, inventory.is_whole
-        found.append(shown)
-    return found
+        found[name] = shown
+    return [found[name] for name in sorted(found)]

@@ -161,6 +161,8 @@ def test_a_stopped_datastore_is_repaired_and_a_dead_one_keeps_no_other(local, tm
     command("node", "standby", "3", local.dir)
     command("datastore", "stop", "vms", local.dir)
     command("node", "resume", "3", local.dir)
+    shown = json.loads(command("top", "--once", "--json", local.dir).stdout)["datastores"]
+    assert {each["name"]: each["stopped"] for each in shown} == {"dead": False, "vms": True}
     assert [os.path.ismount(place(local, 3, name)) for name in luns] == [True, False]
     assert "corral datastore start vms" in refusal(local, "datastore", "add", luns["vms"], "--name", "vms")
 

@@ -65,9 +65,8 @@ def list_datastores(socket: str, images: bool, as_json: bool) -> None:
     `shared` is the space that clones save, and `provisioned` the sum of the sizes that the guests see."""
     snapshot, inventories = asyncio.run(_look(socket))
     shown = {each.name: each for each in datastores_in(snapshot, inventories)}
-    try:
-        configured = configured_datastores(snapshot)
-        for each in changing.current(socket).datastores if configured is None else configured:
+    try:  # Nodes of earlier versions do not report their datastores.
+        for each in changing.current(socket).datastores if configured_datastores(snapshot) is None else ():
             shown.setdefault(each.name, ShownDatastore(each.name, each.device, each.mountpoint, stopped=each.stopped))
     except ClusterError as error:
         tell(f"datastores that no host has mounted are not listed: {error}")

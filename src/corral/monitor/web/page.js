@@ -532,6 +532,10 @@ function showDatastores() {
 }
 
 function datastoreCard(datastore, isOpen) {
+  if (!datastore.hosts.length) {
+    const why = datastore.stopped ? "It is stopped." : "No host has a working mount of it.";
+    return make("li", { class: "card" }, make("h3", {}, name(datastore.name)), make("p", { class: "warn" }, why));
+  }
   const { size: capacity, used, shared, provisioned, largest } = datastore;
   const bar = (kind, bytes) => {
     const part = make("i", { class: kind });
