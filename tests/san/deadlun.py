@@ -99,6 +99,31 @@ def comes_late(stage: Stage) -> None:
     stage.rig.run(1, "virsh destroy guest1; virsh destroy guest2; virsh undefine guest2", 300)
 
 
+def is_repaired(stage: Stage) -> None:
+    """GFS-148: the hosts boot after a repair, and its undo is still possible."""
+    rig, corral, device = stage.rig, stage.corral, stage.rig.shape.device(2)
+
+    def repair(undo: str) -> None:
+        done = rig.attempt(1, f"corral gfs fsck --repair --undo {undo} {device} 2>&1")
+        assert " 0 left" in done.output, done.output
+
+    if rig.attempt(1, f"mountpoint {mountpoint(2)}").status:
+        corral.add_datastore(2)
+    rig.run(1, f"echo hello > {mountpoint(2)}/greeting")
+    rig.run_on_nodes(f"umount {mountpoint(2)}")
+    rig.run(TARGET, "dd if=/dev/zero of=/dev/mapper/store2 bs=4096 seek=16 count=1 oflag=direct")
+    repair("/var/tmp/first.undo")
+    reboot(stage, *stage.nodes)
+    stage.writers.wait_working()
+    stage.expect_words(1, "health", "corral datastore start lun2")
+    assert rig.run_on_nodes(f"grep {mountpoint(2)} /proc/mounts || true") == [""] * len(stage.nodes)
+    corral.operate("datastore", "stop", "lun2")
+    rig.run(1, f"corral gfs undo-repair {device} /var/tmp/first.undo")
+    repair("/var/tmp/second.undo")
+    corral.operate("datastore", "start", "lun2")
+    assert rig.run(2, f"cat {mountpoint(2)}/greeting") == "hello\n"
+
+
 def require_compiled(stage: Stage) -> None:
     for version in stage.rig.run_on_nodes("corral --version"):
         assert "compiled engines" in version

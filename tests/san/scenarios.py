@@ -99,6 +99,7 @@ STORIES: Final = {
     "restarts": guests.restarts,
     "host-reboots": guests.reboot,
     "comes-late": deadlun.comes_late,
+    "repaired": deadlun.is_repaired,
     "replaced": deadlun.is_replaced,
 }
 
@@ -129,7 +130,7 @@ PLAN: Final = {
     GUESTS: ("host-isolated restarts keeper-hangs outages host-without-paths host-lost host-reboots", "", ""),
     PLATFORMS: ("health host-lost", "", ""),
     BY_PIP: ("power-lost", "", ""),
-    DEAD_LUN: ("comes-late replaced", "", ""),
+    DEAD_LUN: ("comes-late repaired replaced", "", ""),
 }
 
 # These also run on OCFS2.
