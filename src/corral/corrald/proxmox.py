@@ -21,33 +21,48 @@ from corral.real.workers import Workers
 STORAGE_CFG: Final = "/etc/pve/storage.cfg"
 ANSWER_S: Final = 0.5  # A question waits so long for the file, as it does for the mount tables.
 READ_S: Final = 10.0
+FRESH_S: Final = 15.0
+WHOLE: Final = ProxmoxStorages()
 
 
 @final
 class StorageReader:
-    """Reads the file for each question. Questions share one reading, so a file that hangs costs one process."""
+    """Questions share one reading, so a file that hangs costs one process. A dashboard or a waiting command asks all
+    the time, so a reading that has found all storages also answers the questions of the next FRESH_S."""
 
     def __init__(self, path: str = STORAGE_CFG) -> None:
         self._path: Final = path
         self._workers: Final = Workers(asyncio.get_running_loop(), "storages of Proxmox", 1)
         self._reading: asyncio.Future[set[str] | str | None] | None = None
+        self._read_at = 0.0
 
     async def __call__(self, datastores: Sequence[DatastoreConfig]) -> ProxmoxStorages | None:
         """Returns None if this host has no Proxmox VE, or if no datastore needs a storage."""
         if not (wanted := [each for each in datastores if each.guests and not each.stopped]):
             return None
+        now, last = asyncio.get_running_loop().time(), self._reading
+        if (
+            last is not None
+            and last.done()
+            and now < self._read_at + FRESH_S
+            and _judged(last.result(), wanted) == WHOLE
+        ):
+            return WHOLE
         if self._reading is None or self._reading.done():
             try:
-                self._reading = self._workers.submit(_paths_in, self._path)
+                self._reading, self._read_at = self._workers.submit(_paths_in, self._path), now
             except OSError as error:  # There is no thread at the moment.
                 return ProxmoxStorages(error=str(error))
         await asyncio.wait((reading := self._reading,), timeout=ANSWER_S)
-        paths = reading.result() if reading.done() else f"{self._path} has not answered in time"
-        if isinstance(paths, str):
-            return ProxmoxStorages(error=excerpt(paths, NOTICE_MAX))
-        if paths is None:
-            return None
-        return ProxmoxStorages(tuple(each.name for each in wanted if paths.isdisjoint(each.storage_paths)))
+        return _judged(reading.result() if reading.done() else f"{self._path} has not answered in time", wanted)
+
+
+def _judged(paths: set[str] | str | None, wanted: Sequence[DatastoreConfig]) -> ProxmoxStorages | None:
+    if isinstance(paths, str):
+        return ProxmoxStorages(error=excerpt(paths, NOTICE_MAX))
+    if paths is None:
+        return None
+    return ProxmoxStorages(tuple(each.name for each in wanted if paths.isdisjoint(each.storage_paths)))
 
 
 def _paths_in(file: str) -> set[str] | str | None:

@@ -70,3 +70,14 @@ def test_questions_are_answered_while_the_file_hangs_and_share_one_reading(file,
 
     os.mkfifo(file)
     assert asyncio.run(story()) == ProxmoxStorages(("vms",))
+
+
+def test_only_a_recent_reading_without_a_loss_is_used_again(file, monkeypatch):
+    async def story():
+        reader = StorageReader(str(file))
+        for text, fresh, lost in ((LOCAL, 600, 1), ("dir: a\n path /srv/vms", 600, 0), (LOCAL, 600, 0), (LOCAL, 0, 1)):
+            file.write_text(text)
+            monkeypatch.setattr(proxmox, "FRESH_S", fresh)
+            assert await reader(DATASTORES) == ProxmoxStorages(("vms",) * lost)
+
+    asyncio.run(story())
