@@ -89,8 +89,12 @@ def health_names_the_san(stage: Stage) -> None:
     stage.expect_words(1, "health", r"PATH_LOST: node 2 .* only 1 of 2 paths")
     rig.heal(PATH_A)
     stage.array.slow_down(lun, 150)
+    # The writers make too few requests for a verdict.
+    rig.run(2, f"systemd-run --unit=load dd if=/dev/zero of={mountpoint(lun)}/load bs=512 count=10000 oflag=dsync")
     stage.expect_words(1, "health", f"LUN_SLOW: the LUN of filesystem lun{lun}")
+    rig.run(2, "systemctl stop load")
     stage.array.mend(lun)
+    rig.run(2, f"dd if=/dev/zero of={mountpoint(lun)}/load bs=512 count=100 oflag=dsync")  # This lowers the median.
     rig.run(2, "ip link set vec0 mtu 1400")
     stage.expect_words(1, "health", r"MTU_DIFFERS: node 2 .* 1400 on link 0")
     rig.run(2, "ip link set vec0 mtu 1500")
