@@ -256,7 +256,7 @@ def unmarked_nodes(is_released: bool = True) -> Iterator[None]:
     pack = ExtentNode.pack
 
     def unmarked(node: ExtentNode) -> bytearray:
-        (block := pack(node))[48:56] = bytes(8)
+        (block := pack(node))[48:64] = bytes(16)
         return block
 
     with patch.object(ExtentNode, "pack", unmarked) if is_released and isfunction(pack) else nullcontext():

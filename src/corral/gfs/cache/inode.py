@@ -16,7 +16,7 @@ from corral.gfs.cache.kernel.view import KernelView
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.directory import Directory
 from corral.gfs.disk.extent import ExtentOwner, ExtentTree
-from corral.gfs.disk.extentnode import END
+from corral.gfs.disk.extentnode import END, Stamp
 from corral.gfs.disk.format import BlockDamaged
 from corral.gfs.disk.meta import Read
 from corral.gfs.disk.xattrs import XattrChain
@@ -135,6 +135,10 @@ class Inode(ExtentOwner):
         self.busy_from = 0  # A write after this time of the wall clock is reported to ops/glimpses.py.
         self.wrote_last_time = False  # this node changed the content when it had the glock the last time
 
+    @property
+    def stamp(self) -> Stamp:
+        return self.formal, self.btime_ns
+
     # --- bytes -------------------------------------------------------------------------------------------------------
 
     def pack(self) -> bytearray:
@@ -215,7 +219,7 @@ class Inode(ExtentOwner):
                 leaf_count=size // fmt.BLOCK,
             )
         elif not flags & fmt.STUFFED and mode & S_IFMT == S_IFREG:
-            extents = ExtentTree(self.number, self.glock, values[0])
+            extents = ExtentTree(self.number, self.glock, (values[0], values[10]))
             extents.take(payload, height, items, blocks)
         self.generation = generation
         if self.mode and (self.uid != values[2] or self.gid != values[3]):

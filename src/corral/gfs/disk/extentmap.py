@@ -9,7 +9,7 @@ from bisect import bisect_right
 from typing import Final
 
 from corral.gfs.disk import format as fmt
-from corral.gfs.disk.extentnode import COUNT_MAX, END, MARK, NUMBER, SHARE, Extent, ExtentNode
+from corral.gfs.disk.extentnode import COUNT_MAX, END, MARK, NO_STAMP, NUMBER, SHARE, Extent, ExtentNode, Stamp
 from corral.gfs.disk.format import BlockDamaged
 from corral.gfs.disk.meta import Read, ReadAll
 from corral.gfs.locking.glock import Glock
@@ -22,13 +22,13 @@ class ExtentMap:
 
     __slots__ = ("_blocks", "_loads_beside", "glock", "inode", "root")
 
-    def __init__(self, inode: int, glock: Glock, formal: int = 0) -> None:
+    def __init__(self, inode: int, glock: Glock, stamp: Stamp = NO_STAMP) -> None:
         self._blocks = 0  # the size of the filesystem, if nodes may have to be read
         self._loads_beside = False
         self.inode = inode
         self.glock = glock
         # The root is journaled only as a part of the dinode.
-        self.root = ExtentNode(inode, glock, inode, 0, is_loaded=True, formal=formal)
+        self.root = ExtentNode(inode, glock, inode, 0, is_loaded=True, stamp=stamp)
 
     @property
     def height(self) -> int:

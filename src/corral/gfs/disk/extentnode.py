@@ -26,21 +26,31 @@ _WORDS: Final = 3  # An extent and an index entry each consist of so many words 
 _SWAPPED: Final = sys.byteorder != "little"
 
 Extent = tuple[int, int, int]  # logical, physical, count
+Stamp = tuple[int, int]  # the formal number and the time of birth of a file
+NO_STAMP: Final = (0, 0)  # Families and versions without WITNESSES write this.
+
+
+def may_belong(node: Stamp, file: Stamp) -> bool:
+    """Returns whether a node may be a part of a file. One equal field is enough: a repair changes the formal number of
+    a file if that is not unique, and its time of birth if the dinode is lost."""
+    return not node[0] or node[0] == file[0] or node[1] == file[1]
 
 
 class ExtentNode(Meta):
     """A node whose items begin at the blocks `starts` of the file. A leaf (level 0) has their `places` on the device
     and their `sizes`, each a count with the flags above its 32 bits. Any other node has `children`. `inode` is the
-    block of its owner, which a later file may reuse, and `formal` the formal number of that owner."""
+    block of its owner, which a later file may reuse, and `stamp` tells these files apart."""
 
-    __slots__ = ("children", "formal", "inode", "is_loaded", "level", "places", "sizes", "starts")
+    __slots__ = ("children", "inode", "is_loaded", "level", "places", "sizes", "stamp", "starts")
 
     kind = fmt.EXTENT_NODE
 
-    def __init__(self, number: int, glock: Glock, inode: int, level: int, *, is_loaded: bool, formal: int = 0) -> None:
+    def __init__(
+        self, number: int, glock: Glock, inode: int, level: int, *, is_loaded: bool, stamp: Stamp = NO_STAMP
+    ) -> None:
         super().__init__(number, glock)
         self.inode = inode
-        self.formal = formal
+        self.stamp = stamp
         self.level = level
         self.is_loaded = is_loaded
         self.starts: array[int] = array("Q")
@@ -50,7 +60,7 @@ class ExtentNode(Meta):
 
     def _related(self, number: int, level: int, is_loaded: bool) -> "ExtentNode":
         """Returns another node of the same tree."""
-        return ExtentNode(number, self.glock, self.inode, level, is_loaded=is_loaded, formal=self.formal)
+        return ExtentNode(number, self.glock, self.inode, level, is_loaded=is_loaded, stamp=self.stamp)
 
     # --- bytes -------------------------------------------------------------------------------------------------------
 
@@ -60,10 +70,10 @@ class ExtentNode(Meta):
         if self.is_loaded:
             return
         generation = fmt.check(block, self.kind, self.number)
-        level, count, inode, formal = fmt.NODE_HEAD.unpack_from(block, fmt.HEADER_SIZE)
+        level, count, inode, formal, btime_ns = fmt.NODE_HEAD.unpack_from(block, fmt.HEADER_SIZE)
         if level != self.level or not 0 < count <= fmt.NODE_ITEMS or inode != self.inode:
             raise BlockDamaged(self.number, f"is not a level {self.level} extent node of inode {self.inode}")
-        if formal and formal != self.formal:  # Versions without WITNESSES write 0.
+        if not may_belong((formal, btime_ns), self.stamp):
             raise BlockDamaged(self.number, f"is an extent node of another file that had inode {self.inode}")
         self.parse_items(block, fmt.NODE_AT, count, blocks)
         self.generation = generation
@@ -98,7 +108,9 @@ class ExtentNode(Meta):
 
     def pack(self) -> bytearray:
         block = bytearray(fmt.BLOCK)
-        fmt.NODE_HEAD.pack_into(block, fmt.HEADER_SIZE, self.level, self.count, self.inode, self.formal)
+        fmt.NODE_HEAD.pack_into(
+            block, fmt.HEADER_SIZE, self.level, self.count, self.inode, self.stamp[0], self.stamp[1]
+        )
         self.pack_items(block, fmt.NODE_AT)
         return block
 

@@ -296,7 +296,7 @@ NODE_HEAD: Final = StructLayout(
     ("reserved", "4x"),
     ("inode", "Q"),
     ("formal", "Q"),
-    ("reserved", "8x"),
+    ("btime_ns", "q"),
 )
 NODE_AT: Final = 64
 ROOT_ITEMS: Final = PAYLOAD // EXTENT.size  # 160

@@ -471,7 +471,7 @@ class Content:
 
     async def unstuff(self, inode: Inode) -> None:
         """Moves the content from the dinode to a block of its own."""
-        extents = ExtentTree(inode.number, inode.glock, inode.formal)
+        extents = ExtentTree(inode.number, inode.glock, inode.stamp)
         if inode.size:
             space = await self.allocation.space(1, inode.goal_data or inode.number, inode)
             try:

@@ -70,7 +70,7 @@ class Thin:
         """Completes a truncation that a crash has interrupted, which would otherwise free the new blocks too."""
         await self._freeing.free_blocks(inode, (inode.size + BLOCK - 1) // BLOCK)
         if inode.flags & fmt.STUFFED:  # The file is empty.
-            inode.extents = ExtentTree(inode.number, inode.glock, inode.formal)
+            inode.extents = ExtentTree(inode.number, inode.glock, inode.stamp)
             inode.flags &= ~fmt.STUFFED
             self.volume.touch(inode)
 

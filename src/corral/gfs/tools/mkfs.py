@@ -310,7 +310,7 @@ def _system_files(builder: _Builder, journals: int, log: int) -> _Rings:
         inode = enter(name, builder.inode(S_IFREG | 0o600, system=True))
         runs = builder.allocate(count)
         inode.flags &= ~fmt.STUFFED
-        inode.extents = ExtentTree(inode.number, builder.glock, inode.formal)
+        inode.extents = ExtentTree(inode.number, builder.glock, inode.stamp)
         inode.extents.root.replace(0, 0, runs)
         inode.size = count * BLOCK
         inode.blocks = 1 + count

@@ -14,7 +14,7 @@ from corral.gfs.disk.directory import Leaf
 from corral.gfs.disk.format import BLOCK, CLUSTER, DINODE_STATE, FREE, UNLINKED, BlockDamaged
 from corral.gfs.locking.glock import INODE, Glock
 from corral.gfs.tools.fsck.admission import DOUBTFUL, VOUCHED, Admission
-from corral.gfs.tools.fsck.blocks import number_of
+from corral.gfs.tools.fsck.blocks import number_of, stamp_of
 from corral.gfs.tools.fsck.evidence.history import History
 from corral.gfs.tools.fsck.extents import FoundExtents
 from corral.gfs.tools.fsck.groups import Groups
@@ -361,7 +361,7 @@ class Adoption:
             old = fmt.DINODE_HEAD.read(image, fmt.HEADER_SIZE)
             fields |= {name: old[name] for name in ("uid", "gid", "size")} | {"mode": old["mode"] & ~0o6077}
             family = old["family"], old["family_formal"]
-        extents = await self._extents.of_lost(number, formal, family)
+        extents = await self._extents.of_lost(number, (formal, 0) if image is None else stamp_of(image), family)
         if not extents:
             return False
         fields["size"] = self._extents.size_of(extents, fields["size"])

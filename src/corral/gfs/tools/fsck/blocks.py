@@ -13,6 +13,7 @@ import google_crc32c
 from corral.base.world import World
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.device import Device
+from corral.gfs.disk.extentnode import NO_STAMP, Stamp, may_belong
 from corral.gfs.disk.format import BLOCK, CLUSTER, BlockDamaged
 from corral.gfs.disk.meta import Meta, Read
 from corral.gfs.disk.overlay import Overlay
@@ -50,12 +51,19 @@ def owner_of(block: bytes) -> int:
     return 0 if at is None else int(_WORD.unpack_from(block, at)[0])
 
 
-def formal_of(block: bytes) -> int:
-    """Returns the formal number in a dinode or an extent node. It is 0 in other blocks, and in the extent nodes of
-    versions without WITNESSES."""
+def stamp_of(block: bytes) -> Stamp:
+    """Returns the stamp of the file to which a dinode or an extent node belongs. Other blocks have none."""
     if kind_of(block) == fmt.EXTENT_NODE:
-        return int(fmt.NODE_HEAD.unpack_from(block, fmt.HEADER_SIZE)[3])
-    return owner_of(block) if kind_of(block) == fmt.DINODE else 0
+        head = fmt.NODE_HEAD.unpack_from(block, fmt.HEADER_SIZE)
+        return head[3], head[4]
+    if kind_of(block) == fmt.DINODE:
+        head = fmt.DINODE_HEAD.unpack_from(block, fmt.HEADER_SIZE)
+        return head[0], head[10]
+    return NO_STAMP
+
+
+def formal_of(block: bytes) -> int:
+    return stamp_of(block)[0]
 
 
 def changed_at(dinode: bytes) -> int:
@@ -250,6 +258,6 @@ def _is_newer(image: bytes, placed: bytes) -> bool:
     if kind_of(image) != kind_of(placed):
         return False
     if owner_of(image) == owner_of(placed):
-        is_same = formal_of(image) == formal_of(placed) or not (formal_of(image) and formal_of(placed))
+        is_same = not formal_of(image) or may_belong(stamp_of(placed), stamp_of(image))
         return is_same and generation_of(image) > generation_of(placed)
     return kind_of(image) == fmt.DINODE and changed_at(image) > changed_at(placed)

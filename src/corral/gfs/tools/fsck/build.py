@@ -45,7 +45,7 @@ class Builder:
             level: list[ExtentNode] = []
             for at in range(0, len(below if root.level else items), fmt.NODE_ITEMS):
                 node = type(root)(await self._space.block(), root.glock, root.inode, root.level, is_loaded=True)
-                node.formal = root.formal
+                node.stamp = root.stamp
                 node.replace(0, 0, [] if root.level else items[at : at + fmt.NODE_ITEMS])
                 for child in below[at : at + fmt.NODE_ITEMS]:
                     node.adopt(node.count, child)
@@ -60,7 +60,7 @@ class Builder:
     async def file(self, number: int, extents: list[Extent]) -> None:
         """Gives a regular file these extents, whose blocks are claimed."""
         old = await self._begin(number)
-        root = ExtentNode(number, Glock(INODE, number), number, 0, is_loaded=True, formal=old.inode.formal)
+        root = ExtentNode(number, Glock(INODE, number), number, 0, is_loaded=True, stamp=old.inode.stamp)
         nodes = await self.tree(root, extents)
         payload = bytearray(fmt.PAYLOAD)
         root.pack_items(payload, 0)

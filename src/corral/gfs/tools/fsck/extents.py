@@ -2,17 +2,18 @@
 
 The leaves of one tree cover ranges of the file that do not overlap. A leaf that was freed long ago may look as good as
 one in use, so the leaves are taken in the order of the evidence for them, until the file has as many blocks as its
-dinode counts. A node with the formal number of another file is never taken.
+dinode counts. The stamp in each node keeps out the nodes of earlier files in the same dinode.
 """
 
+from bisect import insort
 from contextlib import suppress
 from typing import Final, NamedTuple, final
 
 from corral.gfs.disk import format as fmt
-from corral.gfs.disk.extentnode import END, MARK, NUMBER, Extent, ExtentNode
+from corral.gfs.disk.extentnode import END, MARK, NUMBER, Extent, ExtentNode, Stamp, may_belong
 from corral.gfs.disk.format import BLOCK, FREE, BlockDamaged
 from corral.gfs.locking.glock import INODE, Glock
-from corral.gfs.tools.fsck.blocks import formal_of, number_of
+from corral.gfs.tools.fsck.blocks import number_of, stamp_of
 from corral.gfs.tools.fsck.claims import Range, divide, merged, overlaps
 from corral.gfs.tools.fsck.evidence.history import History
 from corral.gfs.tools.fsck.groups import Groups
@@ -20,7 +21,7 @@ from corral.gfs.tools.fsck.parts import Gap, Parts, items_of, range_of
 from corral.gfs.tools.fsck.scan import Found
 from corral.gfs.tools.fsck.survey import Survey
 
-UNMARKED: Final = "it is rebuilt from extent nodes of an earlier version of corral, which do not identify their file"
+UNMARKED: Final = "it is rebuilt from extent nodes that do not identify their file, as those of earlier versions"
 
 
 class Candidate(NamedTuple):
@@ -42,7 +43,7 @@ class Candidate(NamedTuple):
 
 def _node(block: bytes, owner: int, end: int) -> ExtentNode:
     level = fmt.NODE_HEAD.unpack_from(block, fmt.HEADER_SIZE)[0]
-    node = ExtentNode(number_of(block), Glock(INODE, owner), owner, level, is_loaded=False, formal=formal_of(block))
+    node = ExtentNode(number_of(block), Glock(INODE, owner), owner, level, is_loaded=False, stamp=stamp_of(block))
     node.load(bytearray(block), end)
     return node
 
@@ -55,28 +56,39 @@ class FoundExtents:
         self._history: Final = history
         self._found: Final = found
 
-    async def _candidates(self, owner: int, formal: int) -> tuple[list[Candidate], int]:
-        """Returns the found leaves of a file, the likeliest first, and the number of its other found nodes. With the
-        formal number 0, it returns the leaves of all files that had this dinode."""
+    async def _candidates(self, owner: int, stamp: Stamp) -> tuple[list[Candidate], list[int]]:
+        """Returns the found leaves of a file, the likeliest first, and the blocks of its found index nodes. A field of
+        `stamp` is 0 if it is lost. Without a formal number, it returns the nodes of all files that had this dinode."""
         blocks, groups = self._survey.blocks, self._groups
         named: set[int] = set()
         for image in self._history.images(fmt.EXTENT_NODE, owner):
             with suppress(BlockDamaged):
                 node = _node(await self._history.read(image), owner, blocks.end)
                 named.update(child.number for child in node.children)
-        leaves: list[Candidate] = []
-        inner = 0
+        nodes: list[tuple[ExtentNode, bool]] = []
         for number in self._found.nodes.pop(owner, ()):
             with suppress(BlockDamaged):
                 block = bytes(await blocks.read(number, fmt.EXTENT_NODE, owner))
-                node, is_free = _node(block, owner, blocks.end), await groups.state(number) == FREE
-                if not formal or node.formal in (0, formal):
-                    named.update(child.number for child in node.children)
-                    inner += bool(node.level) and not is_free
-                    if not node.level:
-                        is_sure = bool(fmt.fsid_of(block)) and not is_free
-                        is_current = groups.trusts(number) and not is_free
-                        leaves.append(Candidate(number, items_of(node), is_sure, is_free, node.formal, is_current))
+                nodes.append((_node(block, owner, blocks.end), bool(fmt.fsid_of(block))))
+        if not stamp[1]:
+            stamp = next((node.stamp for node, _ in nodes if node.stamp[0] == stamp[0]), stamp)
+        leaves: list[Candidate] = []
+        inner: list[int] = []
+        for node, has_fsid in nodes:
+            is_free = await groups.state(node.number) == FREE
+            is_current = groups.trusts(node.number) and not is_free
+            if not stamp[0] or may_belong(node.stamp, stamp):
+                formal = node.stamp[0] and (stamp[0] or node.stamp[0])
+            elif is_current and not stamp[1]:  # An earlier repair may have changed the formal number of the file.
+                formal = 0
+            else:
+                continue
+            named.update(child.number for child in node.children)
+            if not node.level:
+                is_sure = has_fsid and not is_free
+                leaves.append(Candidate(node.number, items_of(node), is_sure, is_free, formal, is_current))
+            elif not is_free:
+                inner.append(node.number)
         leaves.sort(
             key=lambda leaf: (
                 leaf.is_free,
@@ -131,14 +143,17 @@ class FoundExtents:
             self._survey.doubts[number] = UNMARKED
         return kept, refused
 
-    async def of_lost(self, number: int, formal: int, family: tuple[int, int]) -> list[Extent]:
-        """Returns the extents of a file whose dinode is lost. `formal` is 0 if its name is lost too."""
+    async def of_lost(self, number: int, stamp: Stamp, family: tuple[int, int]) -> list[Extent]:
+        """Returns the extents of a file whose dinode is lost. A field of `stamp` is 0 if it is lost too."""
         extents: list[Extent] = []
         spans: list[Range] = []
-        for leaf in (await self._candidates(number, formal))[0] if number in self._found.nodes else ():
+        formal = stamp[0]
+        leaves, inner = await self._candidates(number, stamp) if number in self._found.nodes else ([], [])
+        self._survey.replaced.update(filter(self._groups.trusts, inner))
+        for leaf in leaves:
             formal = formal or leaf.formal
             if not leaf.is_free and leaf.formal in (0, formal) and not overlaps(*leaf.span, spans):
-                spans = merged([*spans, leaf.span])
+                insort(spans, leaf.span)
                 kept = (await self._take(number, leaf, family))[0]
                 self._survey.guess(number, [] if leaf.is_current else kept)
                 extents += kept
@@ -157,9 +172,9 @@ class FoundExtents:
     async def _complete(self, parts: Parts) -> None:
         findings, inode, tree = self._survey.findings, parts.inode, parts.tree
         leaves, inner = (
-            await self._candidates(inode.number, inode.formal) if tree.gaps or tree.hides_leaves else ([], 0)
+            await self._candidates(inode.number, inode.stamp) if tree.gaps or tree.hides_leaves else ([], [])
         )
-        lost_nodes = sum(gap.level >= 0 for gap in tree.gaps) + inner * any(gap.level > 1 for gap in tree.gaps)
+        lost_nodes = sum(gap.level >= 0 for gap in tree.gaps) + len(inner) * any(gap.level > 1 for gap in tree.gaps)
         lacking = inode.blocks - 1 - len(parts.meta) - lost_nodes - sum(item[2] for item in tree.items)
         mapped = merged([(logical, logical + count) for logical, _, count in tree.items])
         spans: list[Range] = []
@@ -175,7 +190,9 @@ class FoundExtents:
             if lacking > 0 and is_wanted and not overlaps(first, end, spans) and not overlaps(first, end, mapped):
                 kept, refused = await self._take(inode.number, leaf, parts.family)
                 unproven += [] if leaf.is_current else kept
-                spans, added, lost = merged([*spans, leaf.span]), added + kept, lost + refused
+                insort(spans, leaf.span)
+                added += kept
+                lost += refused
                 lacking -= sum(item[2] for item in kept) + (gap is None or gap.level > 0)
         self.give(inode.number, added, parts.family)
         if lacking or (old and unproven):  # Otherwise the count in the dinode confirms the leaves.

@@ -5,7 +5,6 @@ from collections import Counter
 from typing import Final
 
 from corral.gfs.disk import format as fmt
-from corral.gfs.tools.fsck.blocks import generation_of
 from corral.gfs.tools.fsck.names import DIRECTORY, name_at, offsets
 from corral.gfs.tools.fsck.survey import Survey
 from corral.gfs.tools.fsck.system import System
@@ -48,23 +47,13 @@ async def renumber(survey: Survey, orphans: bytearray) -> None:
                 uses[formal] = uses.get(formal, 0) - 1
                 new[number] = survey.new_formal()
                 survey.findings.add("formal number", number, f"its formal number {formal} is not unique", number)
-                await _set_formal(survey, number, new[number])
+                await survey.blocks.edit(number, {"formal": new[number]})
     for number in directories:
         await _correct_directory(survey, number, new)
     for at in offsets(orphans):
         entry = name_at(orphans, at)
         if entry.number in new:
             orphans[at : at + 8] = new[entry.number].to_bytes(8, "little")
-
-
-async def _set_formal(survey: Survey, number: int, formal: int) -> None:
-    """The extent nodes get no formal number, so that they fit the dinode before and after its write."""
-    blocks = survey.blocks
-    for node in sorted((await survey.reader.parts(number)).tree.nodes):
-        block = await blocks.read(node, fmt.EXTENT_NODE, number)
-        fmt.NODE_HEAD.pack_into(block, fmt.HEADER_SIZE, *fmt.NODE_HEAD.unpack_from(block, fmt.HEADER_SIZE)[:3], 0)
-        blocks.put(node, fmt.seal(block, fmt.EXTENT_NODE, node, generation_of(bytes(block)), blocks.fsid))
-    await blocks.edit(number, {"formal": formal})
 
 
 async def _correct_directory(survey: Survey, number: int, new: dict[int, int]) -> None:
