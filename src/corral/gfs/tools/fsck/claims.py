@@ -90,7 +90,7 @@ class Claims:
         self._starts: Final = [group[1] for group in groups]
         self._open: Final[dict[int, bytearray]] = {}  # The most recently used bitmap comes last.
         self._packed: Final[dict[int, bytes]] = {}
-        self._waiting: Final[dict[int, array[int]]] = {}  # Each claim has its position above its count.
+        self._waiting: Final[dict[int, array[int]]] = {}  # Each claim is `position << 32 | count`.
         self._waiting_max: Final = WAITING_MAX // max(1, len(groups))
         self._bytes = 0  # This is the size of the open bitmaps.
         # These describe the group that was used last.
@@ -104,7 +104,7 @@ class Claims:
         """Returns whether these are data blocks of one group."""
         if self._first <= number and number + count <= self._end:
             return True
-        index = self.index_of(number)
+        index = bisect_right(self._starts, number) - 1
         return index >= 0 and number + count <= self._starts[index] + self.groups[index][2]
 
     def has(self, index: int) -> bool:
@@ -175,7 +175,7 @@ class Claims:
                 self.mark(first, end - first, state)
 
     def _defer(self, number: int, count: int) -> bool:
-        index = self.index_of(number)
+        index = bisect_right(self._starts, number) - 1
         waiting = self._waiting.get(index)
         if waiting is None:
             if index not in self._packed:

@@ -7,7 +7,7 @@ from corral.gfs.cache.inode import Inode
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.directory import Directory, Leaf
 from corral.gfs.disk.dirents import Dirents
-from corral.gfs.disk.extentnode import END, NUMBER, Extent, ExtentNode
+from corral.gfs.disk.extentnode import COUNT_MAX, END, NUMBER, Extent, ExtentNode
 from corral.gfs.disk.format import BlockDamaged
 from corral.gfs.disk.xattrs import FLAGS, LINK_REST, XattrChain, flags_for
 from corral.gfs.locking.glock import INODE, Glock
@@ -89,6 +89,8 @@ def fill(extents: list[Extent], extent: Extent) -> list[Extent]:
 
 
 def items_of(leaf: ExtentNode) -> list[Extent]:
+    if max(leaf.sizes, default=0) <= COUNT_MAX:  # No extent has flags.
+        return list(zip(leaf.starts, leaf.places, leaf.sizes, strict=True))
     return [leaf.item(index) for index in range(leaf.count)]
 
 
@@ -171,10 +173,14 @@ class Reader:
     async def tree(self, tree: Tree, node: ExtentNode, first: int = 0, end: int = END) -> None:
         """Adds the items and the nodes below `node` to `tree`. The node should cover the blocks [first, end)."""
         if not node.level:
-            for item in items_of(node):
-                is_placed = first <= item[0] and item[0] + item[2] <= end
-                is_ordered = not tree.items or tree.items[-1][0] + tree.items[-1][2] <= item[0]
-                (tree.items if is_placed and is_ordered else tree.misplaced).append(item)
+            items = items_of(node)  # These are sorted, and do not overlap.
+            if tree.items:
+                first = max(first, tree.items[-1][0] + tree.items[-1][2])
+            if items and first <= items[0][0] and items[-1][0] + items[-1][2] <= end:
+                tree.items.extend(items)
+                return
+            for item in items:
+                (tree.items if first <= item[0] and item[0] + item[2] <= end else tree.misplaced).append(item)
             return
         children, node.children = node.children, []  # So a large tree is never in memory as a whole.
         starts = [first, *node.starts[1:], end]
