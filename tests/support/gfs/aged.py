@@ -38,6 +38,7 @@ class File:
     needs: set[int] = field(default_factory=set)
     data: set[int] = field(default_factory=set)
     index: set[int] = field(default_factory=set)
+    family: int = 0
 
 
 @dataclass
@@ -406,7 +407,7 @@ def _model(image: bytes, root: int, found: dict[str, tuple[int, bytes | None]]) 
     for path, (number, content) in {"": (root, None), **found}.items():
         head = _head(image, number)
         if content is not None:
-            file = model.files.setdefault(number, File(content))
+            file = model.files.setdefault(number, File(content, family=head["family_formal"]))
             file.paths.append(path)
             leaves, file.data, file.index = _extents(image, number)
             file.needs = {number, *leaves, *file.data, *[head["xattr"]] * S_ISLNK(head["mode"])} - {0}

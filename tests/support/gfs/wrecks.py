@@ -26,7 +26,7 @@ from corral.gfs.tools import dump
 from corral.gfs.tools.fsck import check as fsck
 from corral.gfs.tools.fsck import verify
 from corral.gfs.tools.fsck.locate import Choice
-from tests.support.gfs.aged import SECRET, STORED, Aged, aged, contents, fill, owned, stored
+from tests.support.gfs.aged import SECRET, STORED, Aged, File, aged, contents, fill, owned, stored
 from tests.support.gfs.mounted import Mounted
 from tests.support.gfs.world import BLOCK, MemoryDisk, World
 
@@ -58,6 +58,10 @@ def opened(image: bytes | bytearray, bad: set[int] = frozenset()) -> Mounted:
     m.world.set_wall(1_800_000_000 * 10**9)
     m.disk = FailingDisk(m.world, bytearray(image), bad)
     return m
+
+
+def _block(image: bytes | bytearray, number: int) -> bytes:
+    return bytes(image[number * BLOCK : (number + 1) * BLOCK])
 
 
 def metadata_by_kind(image: bytes) -> dict[int, list[int]]:
@@ -123,18 +127,45 @@ class Wreck:
         block = self.image[number * BLOCK : (number + 1) * BLOCK]
         return self.damaged.get(number) in OUTDATED and fmt.belongs(block, number, fmt.fsid_of(block))
 
-    def has_twin(self) -> bool:
-        """Returns whether a dinode of a former filesystem without an fsid has replaced one with its formal number. Only
-        the root shows that, because the other times of birth come from the clocks of the nodes."""
-        root = next(iter(self.old.model.directories))
-        places = [number * BLOCK for number in self.damaged if number != root and self.is_outdated(number)]
-        return any(
-            self.image[at : at + BLOCK] == self.old.earlier[0][at : at + BLOCK]
-            and self.image[at + 32 : at + 40] == self.old.image[at + 32 : at + 40]
-            and fmt.HEADER.unpack_from(self.image, at)[1] == fmt.DINODE
-            and not fmt.fsid_of(self.image[at : at + BLOCK])
-            for at in places
-        )
+    def is_twin(self, number: int) -> bool:
+        """Returns whether a dinode of a former filesystem without an fsid has replaced one with its formal number. Its
+        times prove nothing, because they come from the clocks of the nodes."""
+        block, real = _block(self.image, number), _block(self.old.image, number)
+        is_former = self.is_outdated(number) and block == _block(self.old.earlier[0], number)
+        return is_former and block[:8] == real[:8] and block[32:40] == real[32:40] and not fmt.fsid_of(block)
+
+    def has_outdated_counts(self) -> bool:
+        """Returns whether a bitmap, a family or a system file, which may have the totals, is outdated."""
+        model = self.old.model
+        system = set(self.blocks[fmt.DINODE]) - model.files.keys() - model.directories.keys()
+        kinds = (fmt.RGRP, fmt.RGRP_BITMAP, fmt.FAMILY, fmt.COUNT_NODE)
+        return any(map(self.is_outdated, system.union(*(self.blocks.get(kind, ()) for kind in kinds))))
+
+    def has_witness(self, file: File | None, data: bytes) -> bool:
+        """Returns whether the disk still shows that the block with this data has left an outdated file. It does not if
+        the bitmap or the present owner of that block is damaged too. Nor does it if clones share the block now: their
+        family shows that one of them is outdated, but not which."""
+        image, files = self.old.image, self.old.model.files.values()
+        for number in (at for at in range(len(image) // BLOCK) if image.startswith(data, at * BLOCK)):
+            header = max(at for at in self.blocks[fmt.RGRP] if at < number)
+            bitmaps = range(header, fmt.RGRP_HEAD.read(image, header * BLOCK + fmt.HEADER_SIZE)["data0"])
+            owners = [each for each in files if number in each.data and each is not file]
+            if self.damaged.keys() & set(bitmaps).union(*(each.needs | each.index for each in owners)):
+                return False
+            if file and file.family and any(each.family == file.family for each in owners):
+                return False
+        return not self.has_outdated_counts()
+
+    def is_in_one_commit(self, numbers: set[int]) -> bool:
+        """Returns whether the journals are undamaged, and one commit in them has the last versions of these blocks."""
+        image = self.old.image
+        wanted = {_block(image, number) for number in numbers}
+        uuid = fmt.SUPER.read(image, fmt.SUPERBLOCK_AT * BLOCK + fmt.HEADER_SIZE)["uuid"]
+        for at in () if self.old.journals & self.damaged.keys() else self.blocks[fmt.LOG_HEADER]:
+            head = fmt.LOG_HEAD.read(image, at * BLOCK + fmt.HEADER_SIZE)
+            if head["uuid"] == uuid and wanted <= {_block(image, at + index) for index in range(head["length"])}:
+                return True
+        return False
 
     def mutate(self, number: int) -> None:
         """Changes one field, and makes the checksum right again."""
@@ -205,6 +236,21 @@ def _check_dump(wreck: Wreck, m: Mounted, preview: fsck.Report) -> None:
         assert found[0] == found[1], f"GFS-105 {set(found[0]) ^ set(found[1])}"
 
 
+def _may_be_doubted(wreck: Wreck, number: int, file: File) -> bool:
+    """Returns whether a repair cannot tell this sound file from an outdated one."""
+    if file.index & wreck.damaged.keys():  # Only a search has found its leaves.
+        return True
+    if len(wreck.damaged) > 1 and wreck.has_outdated_counts():
+        return True
+    has_leaves = file.needs - file.data != {number}  # A leaf has no time that could decide a dispute.
+    claimed, nodes = set(), {at for at in wreck.damaged if wreck.is_outdated(at)}
+    for _ in range(fmt.HEIGHT_MAX + 1):  # An outdated block may lead to freed nodes.
+        claimed = claimed.union(*(owned(wreck.image, at) or () for at in nodes))
+        nodes = claimed.intersection(wreck.blocks.get(fmt.EXTENT_NODE, ()))
+    has_old_node = any(wreck.is_outdated(at) for at in wreck.blocks.get(fmt.EXTENT_NODE, ()))
+    return (has_leaves or has_old_node) and bool(file.data & claimed)
+
+
 def judge(wreck: Wreck, found: dict[str, tuple[int, bytes | None]], report: fsck.Report) -> None:
     model, damaged = wreck.old.model, wreck.damaged
     lost = {number for number, kind in damaged.items() if kind != "bit"}
@@ -220,7 +266,7 @@ def judge(wreck: Wreck, found: dict[str, tuple[int, bytes | None]], report: fsck
         sound_paths = [path for path in file.paths if not path.startswith(tuple(broken))]
         if not file.needs & lost and not file.data & damaged.keys():
             assert is_right, f"GFS-106 {file.paths} of inode {number} is {'wrong' if number in paths else 'gone'}"
-            if number in doubted and file.index & lost:  # Only a search has found its leaves.
+            if number in doubted and _may_be_doubted(wreck, number, file):
                 continue
             assert set(sound_paths) <= set(paths[number]), f"GFS-106 {file.paths} is now {paths[number]}"
             names = {path.rpartition("/")[2] for path in file.paths if model.entries[path] not in lost}
@@ -233,19 +279,22 @@ def judge(wreck: Wreck, found: dict[str, tuple[int, bytes | None]], report: fsck
 
 def judge_owners(wreck: Wreck, found: dict[str, tuple[int, bytes | None]], report: fsck.Report) -> None:
     """Data has no checksums, so a file with damaged data is left out. An outdated block shows only by the blocks that
-    contradict it. If these are damaged too, the report must warn."""
+    contradict it. Without such a witness, the report must warn."""
     named = {found[each.path][0] for each in report.findings if each.path in found}
+    root = next(iter(wreck.old.model.directories))
     for path, (number, content) in found.items():
         file = wreck.old.model.files.get(number)
-        if content and not path.startswith("/lost+found") and not (file and file.data & wreck.damaged.keys()):
+        if not content or path.startswith("/lost+found") or (file and file.data & wreck.damaged.keys()):
+            continue
+        parent = found.get(path.rpartition("/")[0], [root])[0]
+        for data in () if wreck.is_twin(number) or wreck.is_twin(parent) else wreck.old.foreign_blocks(path, content):
             is_outdated = any(map(wreck.is_outdated, file.needs | file.index if file else wreck.damaged))
-            is_excused = is_outdated and len(wreck.damaged) > 1 and (number in named or report.unnamed)
-            is_excused = is_excused or wreck.has_twin()
-            assert is_excused or not wreck.old.foreign_blocks(path, content), f"GFS-144 {path} of inode {number}"
+            is_excused = is_outdated and (number in named or report.unnamed) and not wreck.has_witness(file, data)
+            assert is_excused, f"GFS-144 {path} of inode {number}"
 
 
 def judge_report(wreck: Wreck, found: dict[str, tuple[int, bytes | None]], report: fsck.Report) -> None:
-    """A lost write that has neither allocated nor freed a block contradicts nothing, like damaged data."""
+    """A lost write that has neither allocated nor freed a block, and has left the journals, contradicts nothing."""
     contents_of, named = dict(found.values()), {finding.path for finding in report.findings}
     numbers = {found[path][0] for path in named & found.keys()} | {f.block for f in report.findings if f.path}
     for number, file in wreck.old.model.files.items():
@@ -253,7 +302,8 @@ def judge_report(wreck: Wreck, found: dict[str, tuple[int, bytes | None]], repor
             hit = [at for at in file.needs if wreck.damaged.get(at, "bit") != "bit"]
             is_same = [wreck.is_outdated(at) and owned(wreck.image, at) == owned(wreck.old.image, at) for at in hit]
             is_told = report.unnamed or number in numbers or named & set(file.paths)
-            assert is_told or (hit and all(is_same)), f"GFS-145 {file.paths} of inode {number}"
+            is_hidden = hit and all(is_same) and not wreck.is_in_one_commit({number, *hit})
+            assert is_told or is_hidden, f"GFS-145 {file.paths} of inode {number}"
 
 
 def use(m: Mounted) -> dict[str, tuple[int, bytes | None]]:
@@ -281,6 +331,8 @@ def hunt(old: Aged, seed: int) -> None:
             wreck.mutate(wreck.target())
         elif old.overwritten and rng.random() < 0.7:
             wreck.hit_image()
+        elif old.overwritten and rng.random() < 0.3:
+            wreck.damage("lost write", wreck.target())
         else:
             wreck.damage(rng.choice(KINDS), wreck.target())
     try:

@@ -7,6 +7,7 @@ import pytest
 
 from corral.api.gfs import FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE
 from corral.gfs.disk import format as fmt
+from corral.gfs.tools import mkfs
 from corral.gfs.tools.fsck import lostfound
 from corral.gfs.tools.fsck.findings import Findings, Report
 from tests.support.gfs import wrecks
@@ -30,9 +31,9 @@ class Lun(Mounted):
         self.remount()
         return self.number(path)
 
-    def leaf(self, path: str) -> int:
+    def leaf(self, path: str, index: int = 0) -> int:
         self.read(path)
-        return self.volume.inodes.known(self.ino(path)).extents.root.children[0].number
+        return self.volume.inodes.known(self.ino(path)).extents.root.children[index].number
 
     def block(self, number: int) -> bytes:
         return bytes(self.disk.content[number * BLOCK : (number + 1) * BLOCK])
@@ -46,6 +47,10 @@ class Lun(Mounted):
         for index in range(30):
             self.write("log", b"%d" % index)
             self.sync()
+
+    def move_to(self, slot: int) -> None:
+        self.run(self.fs.destroy())
+        self.mount(slot=slot)
 
     def harm(self, blocks: dict[int, bytes]) -> None:
         self.run(self.fs.destroy())
@@ -121,8 +126,7 @@ def test_an_old_version_brings_no_data_of_the_next_owner(damage: str, other: str
         m.truncate("snapshot", 0)
     m.touch("other")
     m.write("room", b"r" * 30 * BLOCK)
-    m.run(m.fs.destroy())
-    m.mount(slot=1)
+    m.move_to(1)
     number, second = m.number("image"), m.number("other")
     blocks = {number: m.block(number) if damage == "lost write" else fmt.ZERO_BLOCK}
     fill(m, "ballast")
@@ -157,6 +161,117 @@ def test_the_data_behind_a_lost_write_comes_back_or_is_reported(extents: int, is
     report, files = m.repaired({number: old})
     assert (files["/image"] == content, report.unnamed) == (is_in_journal, not is_in_journal), "GFS-145"
     assert named(report, "possibly old") == ({"/image"} if is_in_journal else set())
+
+
+@pytest.mark.parametrize("extents", [30, 162], ids=["dinode", "leaf"])
+def test_a_lost_write_that_only_a_journal_shows_comes_back(extents: int) -> None:
+    """The first write into reserved space changes no bitmap."""
+    m = Lun()
+    number, last = m.thin("image", b"A", extents), 2 * extents
+    fallocate(m, "image", last, 1)
+    m.remount()
+    number = number if extents == 30 else m.leaf("image")
+    old = m.block(number)
+    m.write("image", b"B" * BLOCK, last * BLOCK)
+    report, files = m.repaired({number: old})
+    assert files["/image"][-1:] == b"B", "GFS-145"
+    assert named(report, "possibly old") == {"/image"}
+
+
+def pass_block_on(m: Lun, *, is_shared: bool = False) -> tuple[int, bytes]:
+    """On the second node, the first block of "image" goes to "other", and "image" gets a new one. Returns the leaf of
+    "image", and its content before that."""
+    m.thin("image", b"A", 162)
+    m.touch("other")
+    m.write("room", b"r" * 20 * BLOCK)
+    if is_shared:
+        share(m, "image", "snapshot")
+    m.move_to(1)
+    leaf = m.leaf("image")
+    old, place = m.block(leaf), m.volume.inodes.known(m.ino("image")).extents.place(0, 1)
+    fill(m, "ballast")
+    m.truncate("room", 0)
+    for name in ["image", *["snapshot"] * is_shared]:
+        m.trim(name, 0, 1)
+    m.move_to(1)
+    m.write("other", b"B" * BLOCK)
+    m.sync()
+    assert m.block(place) == b"B" * BLOCK
+    m.truncate("ballast", 0)
+    m.sync()
+    m.write("image", b"C" * BLOCK)
+    m.forget()
+    return leaf, old
+
+
+@pytest.mark.parametrize("is_shared", [False, True])
+def test_a_late_change_of_a_file_does_not_confirm_its_leaves(is_shared: bool) -> None:
+    m = Lun()
+    leaf, old = pass_block_on(m, is_shared=is_shared)
+    other = "/other" if is_shared else f"/lost+found/#{m.number('other')}"  # Only a family shows which is outdated.
+    _, files = m.repaired({leaf: old})
+    assert "/image" not in set(files), "GFS-144"
+    assert files[other] == b"B" * BLOCK
+
+
+def test_an_old_leaf_with_a_higher_generation_changes_no_sound_file() -> None:
+    """A leaf that is freed and allocated again begins with generation 1."""
+    m = Lun()
+    leaf, other = pass_block_on(m)[0], m.number("other")
+    again = fmt.seal(bytearray(m.block(leaf)), fmt.EXTENT_NODE, leaf, 0, m.volume.superblock.fsid)
+    _, files = m.repaired({leaf: again, other: fmt.ZERO_BLOCK})
+    assert files["/image"][:1] == b"C", "GFS-103"
+
+
+def test_the_loss_of_another_group_does_not_excuse_freed_blocks() -> None:
+    m = Lun()
+    number = m.thin("image", b"A", 3)
+    old = m.block(number)
+    m.trim("image", 0, 1)
+    m.forget()
+    report, _ = m.repaired({number: old, [*m.volume.rgrps][-1].number: fmt.ZERO_BLOCK})
+    assert "/image" in named(report, "doubtful"), "GFS-144"
+
+
+def test_an_image_from_before_a_repair_is_not_taken_for_the_last_one() -> None:
+    """A repair writes no journal. The first one moves the extents to a new leaf."""
+    m = Lun()
+    number, first, second = m.thin("image", b"A", 336), m.leaf("image"), m.leaf("image", 1)
+    m.forget()
+    m.truncate("image", 700 * BLOCK)
+    m.repaired({first: fmt.ZERO_BLOCK})
+    _, files = m.repaired(dict.fromkeys([number, second], fmt.ZERO_BLOCK))
+    assert files["/image"].count(b"A") == fmt.NODE_ITEMS * BLOCK
+
+
+def test_the_journal_of_an_earlier_filesystem_restores_no_file() -> None:
+    """Versions up to 0.2.0 write no fsid, and mkfs does not erase the journals."""
+    m, numbers = Lun(), set()
+    for text in (b"former", b"present"):
+        m.run(m.fs.destroy())
+        m.run(mkfs.format(m.world, m.disk, cluster="c", name="n", journals=2, journal_blocks=64))
+        m.mount()
+        m.volume.journal.fsid = 0
+        m.write("file", text)
+        numbers.add(m.number("file"))
+        if text == b"former":
+            m.move_to(1)
+            m.volume.journal.fsid = 0
+            m.write("file", text * 200)
+    m.forget()
+    (number,) = numbers
+    assert "/file" not in m.repaired({number: fmt.ZERO_BLOCK})[1], "GFS-144"
+
+
+def test_a_root_that_seems_older_than_its_filesystem_keeps_its_names() -> None:
+    """The repair of 0.2.0 makes a new root without an fsid, and the clock of its host may be wrong."""
+    m = Lun()
+    m.remount()
+    root = m.volume.superblock.root
+    block = bytearray(m.block(root))
+    head = fmt.DINODE_HEAD.read(block, fmt.HEADER_SIZE) | {"btime_ns": 1, "ctime_ns": 1}
+    fmt.DINODE_HEAD.pack_into(block, fmt.HEADER_SIZE, *head.values())
+    assert m.repaired({root: fmt.seal(block, fmt.DINODE, root, 99)})[0].findings == []
 
 
 def test_a_torn_commit_is_not_taken_for_a_lost_write() -> None:

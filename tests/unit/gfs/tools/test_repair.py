@@ -64,7 +64,9 @@ def test_rare_damage(seed: int) -> None:
 
 @pytest.mark.slow
 def test_the_root_of_an_earlier_filesystem_names_no_file() -> None:
-    wrecks.hunt(wrecks.disk_of(107), 107006)
+    wreck = Wreck(wrecks.disk_of(107), Random(1))
+    wreck.damage("former", next(iter(wreck.old.model.directories)))
+    assert "root" in {each.code for each in wrecks.repair(wreck, thoroughly=False)[1].findings}
 
 
 def damaged() -> Mounted:

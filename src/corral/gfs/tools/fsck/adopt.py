@@ -338,11 +338,11 @@ class Adoption:
         return bool(head["formal"] == entry.formal and head["mode"] >> 12 == entry.type)
 
     async def _restore(self, entry: Name, formal: int, error: BlockDamaged) -> bool:
-        """Enters a file whose dinode is lost, from an old image or from its extent nodes. `formal` is the number that
-        it had, or 0."""
-        survey, history, number = self._survey, self._history, entry.number
+        """Enters a file whose dinode is lost, from an old image or from its extent nodes. `formal` is the formal
+        number that it had, or 0 if its name is lost too."""
+        survey, number = self._survey, entry.number
         image = await self._old_dinode(entry)
-        is_last = image is not None and history.is_last(history.newest(fmt.DINODE, number, entry.formal)[number])
+        is_last = image is not None and await self._is_last(entry, image)
         if not is_last and entry.type == REGULAR and await self._rebuild(entry, formal, image, error):
             return True
         if not await self._propose(number, image):
@@ -352,6 +352,19 @@ class Adoption:
         if not is_last or parts.is_torn:
             survey.guess(number, parts.tree.items)
         await self._walk.enter_parts(parts)
+        return True
+
+    async def _is_last(self, entry: Name, image: bytes) -> bool:
+        """Returns whether the newest image of a lost dinode is its last version. A repair writes no journal, so only
+        the freed nodes of the image show that it has built the tree anew."""
+        survey, history, number = self._survey, self._history, entry.number
+        newest = history.newest(fmt.DINODE, number, entry.formal)[number]
+        if not history.is_last(newest) or not await self._propose(number, image):
+            return False
+        tree = (await survey.reader.parts(number)).tree
+        for at in sorted({*tree.nodes, *(gap.error.number for gap in tree.gaps)}):
+            if not survey.is_unclaimed(at) or await self._groups.free_in(at, at + 1):
+                return False
         return True
 
     async def _rebuild(self, entry: Name, formal: int, image: bytes | None, error: BlockDamaged) -> bool:

@@ -70,6 +70,12 @@ def changed_at(dinode: bytes) -> int:
     return int(fmt.DINODE_HEAD.read(dinode, fmt.HEADER_SIZE)["ctime_ns"])
 
 
+def seems_former(dinode: bytes, superblock: Superblock) -> bool:
+    """Returns whether a dinode has no fsid, and was last changed before mkfs. It is then a remnant of a former
+    filesystem, unless a clock was wrong."""
+    return not fmt.fsid_of(dinode) and changed_at(dinode) < superblock.created_ns
+
+
 @cache
 def _flips() -> dict[int, int]:
     """Returns a table that maps a difference between two checksums to the one flipped bit that causes it."""

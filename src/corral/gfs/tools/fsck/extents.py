@@ -136,7 +136,8 @@ class FoundExtents:
         survey.note_family(number, family, survey.files[number])
 
     async def _take(self, number: int, leaf: Candidate, family: tuple[int, int]) -> tuple[list[Extent], list[Range]]:
-        """Divides the extents of a leaf as `_usable` does. A leaf without a formal number puts its file in doubt."""
+        """Divides the extents of a leaf as `_usable` does. A leaf without a formal number may be that of a removed
+        file, so the file that gets it moves to lost+found."""
         kept, refused = await self._usable(leaf.items, family, is_sure=leaf.is_sure, is_current=leaf.is_current)
         self._survey.replaced.add(leaf.number)
         if kept and not leaf.formal:
@@ -195,7 +196,7 @@ class FoundExtents:
                 lost += refused
                 lacking -= sum(item[2] for item in kept) + (gap is None or gap.level > 0)
         self.give(inode.number, added, parts.family)
-        if lacking or (old and unproven):  # Otherwise the count in the dinode confirms the leaves.
+        if lacking or (old and unproven):  # Otherwise the number of blocks in the dinode confirms the leaves.
             self._survey.guess(inode.number, unproven)
         if tree.misplaced or tree.hides_leaves:
             message = "a wrong index entry or an outdated node has hidden a part of its content; check the file"

@@ -9,13 +9,13 @@ from itertools import pairwise
 from typing import Final, final
 
 from corral.gfs.disk import format as fmt
-from corral.gfs.disk.extentnode import Extent
+from corral.gfs.disk.extentnode import SHARE, Extent
 from corral.gfs.disk.family import Family
 from corral.gfs.disk.format import FREE, BlockDamaged
 from corral.gfs.locking.glock import FAMILY, Glock
 from corral.gfs.tools.fsck.build import Builder
-from corral.gfs.tools.fsck.claims import Range
-from corral.gfs.tools.fsck.parts import Tree
+from corral.gfs.tools.fsck.claims import Range, divide
+from corral.gfs.tools.fsck.parts import Tree, range_of
 from corral.gfs.tools.fsck.space import Space
 from corral.gfs.tools.fsck.survey import Survey
 
@@ -103,8 +103,16 @@ class Families:
         if joined & members.keys():
             self._files.append(sorted(joined & members.keys()))
 
+    def lacks(self, named: Named, extents: list[Extent]) -> bool:
+        """Returns whether a sound family has no count for a shared block of these extents."""
+        stored = self._stored.get(named)
+        if stored is None or stored.damage is not None:
+            return False
+        runs = [(first, first + count) for first, _, count in stored.runs]
+        return not all(piece[2] for each in extents if each[1] & SHARE for piece in divide(*range_of(each), runs))
+
     def confirms(self, number: int) -> bool:
-        """Returns whether the stored counts are those of this file and the others of its family."""
+        """Returns whether the reference counts on the disk match the extents of this file and of its clones."""
         return any(self._compare(files) is None for files in self._files if number in files)
 
     async def settle(self, builder: Builder, space: Space) -> None:

@@ -49,7 +49,7 @@ class Groups:
         self.recorded = Totals(0, 0)
         self.unlinked: Final[list[int]] = []
         self.doubted: Final[set[int]] = set()
-        self._outdated: Final[set[int]] = set()  # A journal has a newer header of these groups.
+        self.outdated: Final[set[int]] = set()  # A journal has a newer header of these groups.
         self._generations: Final[dict[int, int]] = {}
         self.is_overwritten = False  # A header has been replaced by something that is no block of corral.
         self._recorded: Final[dict[int, _Summary]] = {}
@@ -168,8 +168,8 @@ class Groups:
 
     async def judge(self, logged: dict[int, int]) -> None:
         """Decides which bitmaps can be trusted. `logged` has the highest generation of each header in the journals."""
-        self._outdated.update(i for i, own in self._generations.items() if logged.get(self._entries[i][0], 0) > own)
-        self.doubted.update(self.damaged, self._outdated)
+        self.outdated.update(i for i, own in self._generations.items() if logged.get(self._entries[i][0], 0) > own)
+        self.doubted.update(self.damaged, self.outdated)
         for index in self.differing():
             if await self.unrecorded(index):
                 self.doubted.add(index)
@@ -177,7 +177,7 @@ class Groups:
             self.doubted.update(range(len(self._entries)))
 
     def _fit_totals(self) -> bool:
-        """Returns whether the doubted groups can have all that the totals count beyond the other groups."""
+        """Returns whether errors in the `doubted` groups alone can explain why the bitmaps differ from the totals."""
         if self.counted is None or self.counted in (self.recorded, self.claimed()):
             return True
         trusted = [each for index, each in self._recorded.items() if index not in self.doubted]
@@ -186,12 +186,13 @@ class Groups:
         return min(free, dinodes) >= 0 and free + dinodes <= sum(self._entries[index][2] for index in self.doubted)
 
     def trusts(self, number: int) -> bool:
-        """Returns whether the recorded state of a block counts."""
+        """Returns whether the bitmap of this block is sound, and nothing suggests that it is outdated."""
         return self._survey.claims.index_of(number) not in self.doubted
 
     def is_confirmed(self, index: int) -> bool:
-        """Returns whether a bitmap counts even against a file that claims its free blocks."""
-        return self.recorded == self.counted and index not in self.damaged and index not in self._outdated
+        """Returns whether the totals and the journals show that a bitmap is current. A file that claims one of its free
+        blocks is then outdated."""
+        return self.recorded == self.counted and index not in self.damaged and index not in self.outdated
 
     async def free_in(self, first: int, end: int) -> list[Range]:
         """Returns those blocks of a range in one group that are known to be free."""

@@ -23,7 +23,7 @@ async def disarm(blocks: Blocks, number: int, *, only_unmarked: bool) -> None:
 
 
 async def take_names(survey: Survey, orphans: bytearray) -> None:
-    """Removes all names of the files in doubt, and adds these files to `orphans`."""
+    """Removes all names of the files that may have foreign data (`survey.doubts`), and adds them to `orphans`."""
     nameless = {name_at(orphans, at).number for at in offsets(orphans)}
     for index in range(len(survey.claims.groups)):
         for number in survey.entered(index):
@@ -40,7 +40,7 @@ async def take_names(survey: Survey, orphans: bytearray) -> None:
 
 
 async def _in_doubt(survey: Survey, number: int) -> list[Name]:
-    """Returns the entries of files in doubt that an inode has, if it is a directory."""
+    """Returns the entries of a directory that name files in `survey.doubts`. Any other inode has none."""
     if number in survey.directories:
         return [entry for entry in survey.directories[number].values() if entry.number in survey.doubts]
     if (await survey.blocks.head(number))["mode"] >> 12 != DIRECTORY:

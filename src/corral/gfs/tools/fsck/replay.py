@@ -37,7 +37,7 @@ async def sound_blocks(device: Device, ring: Ring, position: int, length: int) -
 async def closing_header(device: Device, ring: Ring, slot: int, uuid: bytes) -> bytes:
     """Returns a header that makes a journal empty when it is written to the start of its ring."""
     headers = await read_headers(device, ring, slot, uuid)
-    sequence = min(headers[0].sequence + 1, (1 << 64) - 1) if headers else 1
+    sequence = min(headers[0].sequence + 1, (1 << 64) - 1) if headers else 2  # 1 would deny earlier commits.
     return clean_header(ring, slot, uuid, 0, sequence, device.world.wall_ns())
 
 

@@ -83,7 +83,7 @@ class Survey:
         self.is_suspect = False  # Something is lost or outdated, so there may be more to find.
         self.directories: Final[dict[int, dict[bytes, Name]]] = {}
         self.files: Final[dict[int, list[Extent]]] = {}
-        self.replaced: Final[set[int]] = set()  # The extents of these found leaves go into new trees.
+        self.replaced: Final[set[int]] = set()  # New trees replace these found nodes, so to free them is no loss.
         self.incomplete: Final[set[int]] = set()  # These files may own blocks that they have not claimed.
         self.guessed: Final[dict[int, list[Extent]]] = {}  # These extents of each file may be outdated.
         self.doubts: Final[dict[int, str]] = {}  # Each of these files may have the data of another, for this reason.
@@ -96,8 +96,8 @@ class Survey:
         return self.claims.is_free(number, count) and self.shared.is_free(number, count)
 
     def taken(self, extent: Extent, family: tuple[int, int]) -> list[Range]:
-        """Returns the blocks of an extent that have another owner. A shared extent may overlap its own family,
-        and any if that is not known."""
+        """Returns the blocks of an extent that have another owner. For a shared extent, the clones in `family`
+        are no other owners. With NO_FAMILY, that holds for all clones."""
         number, count = extent[1] & NUMBER, extent[2]
         taken = [(first, end) for first, end, is_claimed in self.claims.divide(number, count) if is_claimed]
         for first, end, is_shared in self.shared.divide(number, count):
@@ -113,7 +113,7 @@ class Survey:
         return self._of_family[family]
 
     def guess(self, number: int, extents: list[Extent]) -> None:
-        """Notes extents from a version of a file that may not be its last one."""
+        """Notes that these extents of a file may be outdated, and that it may lack others (evidence/owners.py)."""
         self.incomplete.add(number)
         self.guessed.setdefault(number, []).extend(extent for extent in extents if not extent[1] & MARK)
 

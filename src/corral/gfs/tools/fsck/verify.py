@@ -158,8 +158,7 @@ class Repair:
         """Walks the filesystem, and does so again if the journals have writes that the disk has lost."""
         count = self.findings.count
         walked = await self._walk(journals, history, "", is_first=True)
-        if not history.owners(fmt.DINODE):
-            return walked
+        await history.load(walked.survey.progress)
         lost = LostWrites(
             walked.survey, walked.groups, history, self._survey(self.replayed, dict(journals.pending), "")
         )

@@ -13,6 +13,7 @@ from corral.gfs.disk.extentnode import NUMBER, SHARE, ExtentNode
 from corral.gfs.disk.format import BLOCK, CLUSTER, DINODE_STATE, BlockDamaged
 from corral.gfs.disk.xattrs import FLAGS
 from corral.gfs.locking.glock import INODE, Glock
+from corral.gfs.tools.fsck.blocks import seems_former
 from corral.gfs.tools.fsck.names import DIRECTORY, Name, by_block, name_at
 from corral.gfs.tools.fsck.parts import Parts, items_of
 from corral.gfs.tools.fsck.survey import Missing, Survey
@@ -52,8 +53,8 @@ class Walk:
             inode = await survey.reader.inode(number)
             if not inode.is_directory or inode.flags & fmt.SYSTEM:
                 raise BlockDamaged(number, "is not a directory")
-            is_marked = fmt.fsid_of(await survey.blocks.read(number, fmt.DINODE))
-            if not is_marked and 0 < inode.btime_ns < survey.superblock.created_ns:
+            block = bytes(await survey.blocks.read(number, fmt.DINODE))
+            if seems_former(block, survey.superblock) and await self._has_dead_entry(number):
                 raise BlockDamaged(number, "is a block of an earlier filesystem")
         except BlockDamaged as error:
             survey.missing.append(Missing(0, Name(b"", 0, number, DIRECTORY), error))
@@ -61,6 +62,17 @@ class Walk:
         await self.enter(inode, None)
         await self.set_parent(number, Parent(number, inode.formal))
         await self.run()
+
+    async def _has_dead_entry(self, directory: int) -> bool:
+        reader = self._survey.reader
+        parts = await reader.parts(directory)
+        try:
+            for at in by_block(parts.names):
+                entry = name_at(parts.names, at)
+                await reader.inode(entry.number, entry.formal)
+        except BlockDamaged:
+            return True
+        return parts.is_torn
 
     async def run(self) -> None:
         """Walks the directories that wait. A directory with two names keeps the one in its parent."""

@@ -1,4 +1,4 @@
-"""The old images in all journals. They are read only after damage, and stand in for lost blocks and lost writes.
+"""Lists the images of blocks that old commits have left in the journals. They stand in for lost blocks and writes.
 
 The *run* of a journal is the sequence of whole commits that ends at its head. An image outside the run may be a part of
 a torn commit, which has never taken effect. Journals have no common order. But a commit that changes an extent node
@@ -13,7 +13,7 @@ from corral.gfs.disk.device import Device
 from corral.gfs.disk.superblock import Superblock
 from corral.gfs.journal.replay import LogHeader, read_commit, read_headers
 from corral.gfs.journal.ring import Ring
-from corral.gfs.tools.fsck.blocks import formal_of, generation_of, kind_of, number_of, owner_of
+from corral.gfs.tools.fsck.blocks import formal_of, generation_of, kind_of, number_of, owner_of, seems_former, stamp_of
 from corral.gfs.tools.fsck.findings import Progress
 from corral.gfs.tools.fsck.replay import Journals, sound_blocks
 
@@ -23,10 +23,14 @@ _KINDS: Final = (fmt.DINODE, fmt.EXTENT_NODE, fmt.LEAF, fmt.RGRP)
 
 
 class Image(NamedTuple):
-    """An image of block `number` that lies at `address`. `version` is the generation of its owner's dinode, and
-    `formal` the formal number of that owner. Each is 0 if it is not known. A later image compares as greater."""
+    """An image of block `number` that lies at `address`. A later image compares as greater.
+
+    `btime_ns`, `version` and `formal` are the time of birth, the generation and the formal number of its file's dinode
+    in the same commit, or 0. A dinode that a repair has rebuilt has a new time of birth, and begins with generation 1.
+    """
 
     is_committed: bool
+    btime_ns: int
     version: int
     generation: int
     number: int
@@ -46,7 +50,7 @@ class History:
         self._since: Final[dict[int, int]] = {}  # Each journal has all its commits from this time on.
 
     async def load(self, progress: Progress) -> None:
-        """Reads the journals, unless it has done so."""
+        """Reads the journals. A second call does nothing."""
         if self._since:
             return
         rings = self._journals.rings
@@ -76,13 +80,14 @@ class History:
 
     def _add(self, block: bytes, address: int, slot: int, header: LogHeader | None, dinodes: dict[int, bytes]) -> None:
         kind, number = kind_of(block), number_of(block)
+        if kind == fmt.DINODE and header is None and seems_former(block, self._superblock):
+            return  # mkfs does not erase the journals.
         if kind in _KINDS and fmt.fsid_of(block) in (0, self._superblock.fsid):
             owner = number if kind in (fmt.DINODE, fmt.RGRP) else owner_of(block)
             dinode = dinodes.get(owner, fmt.ZERO_BLOCK)
             formal, wall_ns = formal_of(block) or formal_of(dinode), 0 if header is None else header.wall_ns
-            image = Image(
-                header is not None, generation_of(dinode), generation_of(block), number, formal, address, slot, wall_ns
-            )
+            order = header is not None, stamp_of(dinode)[1], generation_of(dinode), generation_of(block)
+            image = Image(*order, number, formal, address, slot, wall_ns)
             self._images.setdefault((kind, owner), []).append(image)
 
     def owners(self, kind: int) -> list[int]:
@@ -97,9 +102,19 @@ class History:
         return {image.number: image for image in reversed(self.images(kind, owner)) if image.formal == formal}
 
     def is_last(self, newest: Image) -> bool:
-        """Returns whether a block has had no later commit, because every journal would still have it."""
+        """Returns whether the newest image of a block is certainly from its last commit. That is so if all other
+        journals reach back to its time, because they would have a later image."""
         others = [since for slot, since in self._since.items() if slot != newest.slot]
         return newest.is_committed and newest.wall_ns >= max(others, default=0)
+
+    def complete_since(self, dinode: bytes) -> int:
+        """Returns the earliest generation of a dinode from which on the journals have all commits of its file."""
+        images, stamp = self.images(fmt.DINODE, number_of(dinode)), stamp_of(dinode)
+        versions = {image.version for image in images if (image.formal, image.btime_ns) == stamp}
+        version = generation_of(dinode)
+        while version in versions:
+            version -= 1
+        return version + 1
 
     async def read(self, image: Image) -> bytes:
         return bytes(await self._device.read(image.address))

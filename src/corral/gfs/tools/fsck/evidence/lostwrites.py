@@ -1,27 +1,35 @@
 """Finds the dinodes and extent nodes whose last writes the disk has lost, while a journal still has them.
 
 Such a block is sound, but outdated. A higher generation alone does not prove that an image is newer, because a node
-that is freed and used again counts from 1. So the blocks that the file would gain must also be without an owner.
+that is freed and allocated again begins with generation 1. So a file that looks whole gets only those images of nodes
+that are certainly the last ones. In every case, the blocks that a file gains must be in use and have no other owner.
 """
 
 from contextlib import suppress
 from typing import Final, final
 
 from corral.gfs.disk import format as fmt
-from corral.gfs.disk.extentnode import SHARE
+from corral.gfs.disk.extentnode import MARK, SHARE, Extent, may_belong
 from corral.gfs.disk.format import BlockDamaged
-from corral.gfs.tools.fsck.blocks import changed_at, formal_of, generation_of
+from corral.gfs.tools.fsck.blocks import changed_at, formal_of, generation_of, stamp_of
 from corral.gfs.tools.fsck.claims import divide, merged
-from corral.gfs.tools.fsck.evidence.history import History
+from corral.gfs.tools.fsck.evidence.history import History, Image
 from corral.gfs.tools.fsck.groups import Groups
 from corral.gfs.tools.fsck.parts import Parts, range_of
 from corral.gfs.tools.fsck.survey import Survey
 
 
+def _footprint(parts: Parts) -> object:
+    """Returns the facts about a file that bitmaps, families and directories record too."""
+    data = merged([(physical & ~MARK, (physical & ~MARK) + count) for _, physical, count in parts.tree.items])
+    return data, sorted(parts.meta), parts.family, parts.inode.nlink, parts.names
+
+
 @final
 class LostWrites:
-    """`survey` has the claims of a walk, and `placed` reads the disk without the corrections of that walk. `newer` gets
-    the blocks to write for each inode that has lost a write. They are none if its images do not fit the disk."""
+    """Searches for lost writes after a walk. `survey` has the claims of that walk, and `placed` reads the disk without
+    its corrections. The result is `newer`: for each inode that has lost a write, the images that replace its blocks.
+    It has no images for an inode if they contradict the rest of the disk."""
 
     def __init__(self, survey: Survey, groups: Groups, history: History, placed: Survey) -> None:
         self._survey: Final = survey
@@ -29,6 +37,8 @@ class LostWrites:
         self._history: Final = history
         self._placed: Final = placed
         self._missing: Final = {each.entry.number: each.entry.formal for each in survey.missing}
+        self._seems_clean: Final = groups.agree()
+        self._unproven: Final[dict[int, list[Extent]]] = {}  # A later commit may have freed these gained extents.
         self.newer: Final[dict[int, dict[int, bytes]]] = {}
 
     async def search(self) -> None:
@@ -40,7 +50,9 @@ class LostWrites:
                     await self._examine(number)
 
     async def report(self, survey: Survey) -> None:
-        """Names the files in the survey of a walk that has read `newer`."""
+        """Adds a finding for each file to `survey`, whose walk has seen the images in `newer`."""
+        for number, extents in self._unproven.items():
+            survey.guessed.setdefault(number, []).extend(extents)
         for number, images in self.newer.items():
             result = "it is taken from a journal, and later ones may be lost" if images else "its last changes are lost"
             survey.findings.add("possibly old", number, f"the disk has lost a write of its metadata; {result}", number)
@@ -56,28 +68,46 @@ class LostWrites:
             return
         if formal != formal_of(dinode) or image.generation > generation_of(dinode):
             block = await history.read(image)
-            if changed_at(block) >= changed_at(dinode):  # A dinode that a repair has rebuilt counts from 1 too.
-                blocks[number], self.newer[number] = block, {}
-        nodes = await self._newer_nodes(number, formal) if blocks or formal == formal_of(dinode) else {}
+            if changed_at(block) >= changed_at(dinode):  # A dinode that a repair has rebuilt has a low generation.
+                blocks[number] = dinode = block
+        nodes = await self._newer_nodes(number, dinode) if formal == formal_of(dinode) else []
         if not blocks and not nodes:
             return
+        if blocks and not self._seems_clean:
+            self.newer[number] = {}
+        since = history.complete_since(dinode)
+        unproven = {each.number for each in nodes if each.version < since and not history.is_last(each)}
+        if blocks and not history.is_last(image):
+            unproven.add(number)
+        await self._choose(number, blocks, {each.number: await history.read(each) for each in nodes}, unproven)
+
+    async def _choose(self, number: int, dinode: dict[int, bytes], nodes: dict[int, bytes], unproven: set[int]) -> None:
+        """Takes the first set of images with which the file is whole and fits the disk. The images of the blocks in
+        `unproven` may not be the last ones, so such nodes are tried only if the file is not whole without them."""
         old = await self._placed.reader.parts(number)
-        for attempt in (blocks | nodes, blocks):
+        proven = {at: image for at, image in nodes.items() if at not in unproven}
+        for attempt in (dinode | proven, dinode, dinode | nodes):
             new = await self._with(number, attempt)
-            gain = await self._gain(old, new) if new.is_whole and new.inode.nlink else None
-            if gain is not None and (gain or attempt == blocks or not old.is_whole):
+            if not new.is_whole or not new.inode.nlink or (self._seems_clean and _footprint(new) != _footprint(old)):
+                continue
+            if (gain := await self._gain(old, new)) is not None:
                 if used := {at: attempt[at] for at in (number, *new.meta) if at in attempt}:
                     self.newer[number] = used
+                if gain and not unproven.isdisjoint(used):
+                    self._unproven[number] = gain
                 return
 
-    async def _newer_nodes(self, number: int, formal: int) -> dict[int, bytes]:
-        nodes: dict[int, bytes] = {}
-        for at, image in self._history.newest(fmt.EXTENT_NODE, number, formal).items():
+    async def _newer_nodes(self, number: int, dinode: bytes) -> list[Image]:
+        """Returns the committed images of a file's nodes that have higher generations than the nodes on the disk."""
+        images: list[Image] = []
+        stamp = stamp_of(dinode)
+        for at, image in self._history.newest(fmt.EXTENT_NODE, number, stamp[0]).items():
             with suppress(BlockDamaged):
                 node = bytes(await self._placed.blocks.read(at, fmt.EXTENT_NODE, number))
-                if image.is_committed and formal_of(node) in (0, formal) and image.generation > generation_of(node):
-                    nodes[at] = await self._history.read(image)
-        return nodes
+                is_own = image.btime_ns == stamp[1] and may_belong(stamp_of(node), stamp)
+                if image.is_committed and is_own and image.generation > generation_of(node):
+                    images.append(image)
+        return images
 
     async def _with(self, number: int, images: dict[int, bytes]) -> Parts:
         blocks = self._placed.blocks
@@ -89,15 +119,15 @@ class LostWrites:
             for at in images:
                 del blocks.pending[at]
 
-    async def _gain(self, old: Parts, new: Parts) -> int | None:
-        """Returns the number of data blocks that only the new version has, or None if one of them cannot be its own."""
+    async def _gain(self, old: Parts, new: Parts) -> list[Extent] | None:
+        """Returns the data that only the new version has, or None if a part of it is free or has another owner."""
         had = merged([*map(range_of, old.tree.items), *((at, at + 1) for at in old.meta)])
-        gain = 0
+        gain: list[Extent] = []
         for extent in sorted(new.tree.items, key=range_of):
             for first, end, is_old in divide(*range_of(extent), had):
                 if not is_old:
                     piece = 0, first | extent[1] & SHARE, end - first
                     if self._survey.taken(piece, new.family) or await self._groups.free_in(first, end):
                         return None
-                    gain += end - first
+                    gain.append(piece)
         return gain

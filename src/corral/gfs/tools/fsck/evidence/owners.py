@@ -20,11 +20,14 @@ from corral.gfs.tools.fsck.survey import Survey
 
 
 class _Claimant(NamedTuple):
-    """A file with disputed extents. Of two files with the same block, the one with the higher rank has got it last."""
+    """A file with `extents` whose blocks have a second owner. It has really owned them at some time between `earliest`
+    and `latest`. `is_suspect` means that other evidence shows an outdated part in it."""
 
     number: int
     family: tuple[int, int]
-    rank: tuple[bool, int]
+    is_suspect: bool
+    earliest: int
+    latest: int
     extents: list[Extent]
 
 
@@ -42,7 +45,7 @@ def _bytes_in(extents: list[Extent], ranges: list[Range]) -> str:
 
 @final
 class Owners:
-    """Adds the files in doubt to `survey.doubts`, and reports the losses that no file shows."""
+    """Adds the files that may have foreign data to `survey.doubts`, and reports used blocks that no file has."""
 
     def __init__(self, survey: Survey, groups: Groups, families: Families) -> None:
         self._survey: Final = survey
@@ -58,31 +61,30 @@ class Owners:
 
     async def _report_ownerless(self) -> None:
         groups, findings = self._groups, self._survey.findings
-        leaves = [(at, at + 1) for at in sorted(self._survey.replaced) if self._survey.is_unclaimed(at)]
+        nodes = [(at, at + 1) for at in sorted(self._survey.replaced) if self._survey.is_unclaimed(at)]
         first = count = 0
         for index in groups.differing():
-            pieces = [piece for each in await groups.ownerless(index) for piece in divide(*each, leaves)]
-            for low, high in [(piece[0], piece[1]) for piece in pieces if not piece[2]]:
-                first, count = first or low, count + high - low
-        claimed, counted = groups.claimed(), groups.counted
+            for each in await groups.ownerless(index):
+                for low, high, is_node in divide(*each, nodes):
+                    if not is_node:
+                        first, count = first or low, count + high - low
+        # A lost dinode has its own finding. It adds a free block and takes an inode, so it does not change these sums.
+        lacking = 0 if groups.counted is None else sum(groups.claimed()) - sum(groups.counted) - len(nodes)
         if count:
             message = f"{count} blocks are recorded as used, but no file has them; any data in them is lost"
             findings.add_unnamed("no owner", first, message)
-        elif counted is None and groups.doubted:
+        elif groups.counted is None and groups.doubted:
             findings.add_unnamed("no owner", 0, "a bitmap and the totals are lost, so missing data cannot be noticed")
-        elif (
-            counted is not None
-            and (lacking := sum(claimed) - sum(counted) - len(leaves))
-            and (lacking > 0 or groups.damaged)
-        ):
+        elif lacking > 0 or (lacking and groups.damaged):
             message = f"the files have {abs(lacking)} blocks {'less' if lacking > 0 else 'more'} than the totals record"
             findings.add_unnamed("no owner", 0, f"{message}; a file may lack its last changes")
 
     def _are_own(self, number: int, extents: list[Extent]) -> bool:
-        """Returns whether the blocks of guessed extents are in use, and no other file can have lost them."""
+        """Returns whether extents from an old version of a file still belong to it: their bitmaps are reliable, and no
+        other file is known to have lost extents, which could have had the same blocks."""
         survey, groups = self._survey, self._groups
         places = {survey.claims.index_of(range_of(extent)[0]) for extent in extents}
-        if survey.incomplete != {number} or not all(map(groups.is_confirmed, places & groups.doubted)):
+        if survey.incomplete - {number} or not all(map(groups.is_confirmed, places & groups.doubted)):
             return False
         return not any(extent[1] & SHARE for extent in extents) or self._families.confirms(number)
 
@@ -90,10 +92,11 @@ class Owners:
         """Judges the files with blocks that are recorded as free, or that have a second owner."""
         survey, groups = self._survey, self._groups
         freed: list[Range] = []
-        unclear: list[Range] = []  # Either their bitmaps or their files are outdated.
-        for index in groups.differing():
-            if groups.is_confirmed(index) or groups.claimed() != groups.counted:
-                (freed if groups.is_confirmed(index) else unclear).extend(await groups.unrecorded(index))
+        unclear: list[Range] = []  # Their bitmaps are outdated, but their files may be so too.
+        # If the totals match the files and not the bitmaps, only the bitmaps are wrong.
+        if groups.damaged or groups.claimed() != groups.counted or groups.recorded == groups.counted:
+            for index in groups.differing():
+                (unclear if index in groups.outdated else freed).extend(await groups.unrecorded(index))
         contested = merged(survey.claims.contested + self._families.contested)
         if not (freed or unclear or contested):
             return
@@ -103,25 +106,34 @@ class Owners:
             number = parts.inode.number
             metadata += [(at, at + 1) for at in (number, *parts.meta) if overlaps(at, at + 1, contested)]
             if part := _bytes_in(extents, freed):
-                survey.doubts.setdefault(number, f"{part} lie in blocks that were freed")
+                survey.doubts.setdefault(number, f"{part} lie in blocks that are recorded as free")
             elif part := _bytes_in(extents, unclear):
                 message = f"{part} lie in blocks that are recorded as free; if that is right, they may be foreign data"
                 survey.findings.add("possibly old", number, message, number)
             if extents := [extent for extent in extents if overlaps(*range_of(extent), contested)]:
-                files.append(_Claimant(number, parts.family, self._rank(parts, freed), extents))
+                files.append(self._claimant(parts, extents, freed))
         for file in files:
             lost = metadata + [each for other in files if other.number != file.number for each in _won(other, file)]
             if part := _bytes_in(file.extents, merged(lost)):
                 survey.doubts.setdefault(file.number, f"{part} lie in blocks that another file has too")
 
-    def _rank(self, parts: Parts, freed: list[Range]) -> tuple[bool, int]:
-        has_freed = any(overlaps(*range_of(extent), freed) for extent in parts.tree.items)
-        return not has_freed and parts.inode.number not in self._survey.guessed, parts.inode.ctime_ns
+    def _claimant(self, parts: Parts, extents: list[Extent], freed: list[Range]) -> _Claimant:
+        survey, inode = self._survey, parts.inode
+        is_suspect = (
+            inode.number in survey.doubts
+            or bool(survey.guessed.get(inode.number))
+            or any(overlaps(*range_of(extent), freed) for extent in parts.tree.items)
+            or self._families.lacks(parts.family, extents)
+        )
+        # The time of the last change dates only the extents in the dinode itself. A leaf may have lost later writes.
+        earliest = 0 if inode.number in survey.files else inode.btime_ns if parts.tree.nodes else inode.ctime_ns
+        return _Claimant(inode.number, parts.family, is_suspect, earliest, inode.ctime_ns, extents)
 
 
 def _won(other: _Claimant, file: _Claimant) -> list[Range]:
-    """Returns the blocks of `other` that `file` must not have. With equal ranks, each wins against the other."""
-    if other.rank < file.rank:
+    """Returns the blocks that `other` may have written after `file` had freed them. If their order is not known, each
+    of the two files gets this result for the other."""
+    if not file.is_suspect and (other.is_suspect or other.latest < file.earliest):
         return []
     is_related = file.family == other.family or not (file.family[0] and other.family[0])
     shared = merged([range_of(extent) for extent in file.extents if extent[1] & SHARE and is_related])
