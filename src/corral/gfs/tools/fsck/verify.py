@@ -158,7 +158,7 @@ class Repair:
         """Walks the filesystem, and does so again if the journals have writes that the disk has lost."""
         count = self.findings.count
         walked = await self._walk(journals, history, "", is_first=True)
-        await history.load(walked.survey.progress)
+        await history.load(walked.survey.progress, only_runs=True)  # After damage, the walk has read all images.
         lost = LostWrites(
             walked.survey, walked.groups, history, self._survey(self.replayed, dict(journals.pending), "")
         )

@@ -49,8 +49,8 @@ class History:
         self._images: Final[dict[tuple[int, int], list[Image]]] = {}
         self._since: Final[dict[int, int]] = {}  # Each journal has all its commits from this time on.
 
-    async def load(self, progress: Progress) -> None:
-        """Reads the journals. A second call does nothing."""
+    async def load(self, progress: Progress, *, only_runs: bool = False) -> None:
+        """Reads the journals, or only their runs. A second call does nothing."""
         if self._since:
             return
         rings = self._journals.rings
@@ -58,6 +58,8 @@ class History:
         for done, (slot, ring) in enumerate(sorted(rings.items())):
             progress("old commits", done, len(rings))
             start, length = await self._read_run(slot, ring) if slot not in self._journals.damaged else (0, 0)
+            if only_runs:
+                continue
             rest = (start + length) % ring.blocks
             async for address, block in sound_blocks(self._device, ring, rest, ring.blocks - length):
                 self._add(block, address, slot, None, {})

@@ -61,10 +61,12 @@ class LostWrites:
 
     async def _examine(self, number: int) -> None:
         survey, history = self._survey, self._history
+        if number in survey.system_places or number in survey.reserved:
+            return
         dinode = bytes(await self._placed.blocks.read(number, fmt.DINODE))
         formal = formal_of(dinode) if survey.is_entered(number) else self._missing.get(number, formal_of(dinode))
         image, blocks = history.newest(fmt.DINODE, number, formal).get(number), {}
-        if image is None or not image.is_committed or number in survey.system_places or number in survey.reserved:
+        if image is None or not image.is_committed:
             return
         if formal != formal_of(dinode) or image.generation > generation_of(dinode):
             block = await history.read(image)
