@@ -1,6 +1,7 @@
 """Checks, repairs and dumps filesystems on images and devices, and keeps the files that belong to that."""
 
 import asyncio
+import fcntl
 import gzip
 import os
 import signal
@@ -8,13 +9,14 @@ import stat
 import threading
 import zlib
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from errno import EDQUOT, EEXIST, EFBIG, EINVAL, ENOSPC, EROFS
 from pathlib import Path
 from tempfile import SpooledTemporaryFile
 from typing import IO, Final, cast, final
 
 from corral.base.errors import ClusterError
+from corral.base.text import shell_words
 from corral.base.world import Disk, World
 from corral.gfs.disk.superblock import MountRefused, lock_table
 from corral.gfs.tools import dump as dumping
@@ -32,6 +34,7 @@ from corral.real.world import RealWorld
 
 DIRECTORY: Final = Path("/var/tmp")
 IN_MEMORY: Final = 8 << 20  # A temporary file stays in memory up to this size.
+SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
 @final
@@ -40,7 +43,7 @@ class UndoPath:
     `path` is None unless the file exists."""
 
     def __init__(self, chosen: Path | None = None, tell: Tell | None = None) -> None:
-        self._tell: Final = tell
+        self._tell = tell
         self._chosen: Final = chosen
         self._file: IO[bytes] | None = None
         self.directory: Final = DIRECTORY if chosen is None else chosen.absolute().parent
@@ -52,7 +55,9 @@ class UndoPath:
         if resume or os.path.lexists(path):
             file = _open_own(path)
             if resume:
-                self._file, self.path = file, None if file is None else path
+                if file is not None and (begun := Undo(file).begun) is not None and begun.ticket == ticket:
+                    self.path = path
+                self._file = file
                 return file
             # A repair that was killed before its first write has left a file that is of no use.
             undo = None if file is None else Undo(file)
@@ -67,8 +72,7 @@ class UndoPath:
             advice = "give a place on another disk with --undo FILE"
             raise OSError(EINVAL, f"the undo file {path} cannot be created ({error.strerror}); {advice}") from None
         self.path = path
-        if self._tell is not None:
-            self._tell(f"the undo file is {path}")
+        _lock(self._file.fileno())
         return self._file
 
     def sync(self) -> None:
@@ -76,6 +80,9 @@ class UndoPath:
         self._file.flush()
         os.fsync(self._file.fileno())
         sync_directory(self.directory)
+        tell, self._tell = self._tell, None
+        if tell is not None:
+            tell(f"the undo file is {self.path}")
 
     def remove(self) -> None:
         self.close()
@@ -90,6 +97,15 @@ class UndoPath:
         self._file = None
 
 
+def _lock(descriptor: int) -> bool:
+    """Returns False if a running repair has this file."""
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except OSError as error:
+        return not isinstance(error, BlockingIOError)  # Some filesystems have no locks.
+    return True
+
+
 def _open_own(path: Path) -> IO[bytes] | None:
     """Opens a regular file of this user. A file of another one could make a repair write anything to the device."""
     try:
@@ -97,7 +113,7 @@ def _open_own(path: Path) -> IO[bytes] | None:
     except OSError:
         return None
     facts = os.fstat(descriptor)
-    if stat.S_ISREG(facts.st_mode) and facts.st_uid == os.geteuid() and not facts.st_mode & 0o022:
+    if stat.S_ISREG(facts.st_mode) and facts.st_uid == os.geteuid() and not facts.st_mode & 0o022 and _lock(descriptor):
         return open(descriptor, "r+b")
     os.close(descriptor)
     return None
@@ -137,14 +153,23 @@ def _errors(path: Path, failure: str, directory: Path) -> Iterator[None]:
 
 
 @contextmanager
-def _cancelled_by_signals() -> Iterator[None]:
-    """Lets SIGTERM and the end of a login cancel the running task once, as Ctrl-C does. nohup still has its effect."""
+def _cancelled_by_signals(tell: Tell) -> Iterator[None]:
+    """Lets Ctrl-C, SIGTERM and the end of a login cancel the running task, but only once, so that it can remove its
+    mark. nohup still has its effect."""
     loop, task = asyncio.get_running_loop(), asyncio.current_task()
     assert task is not None
-    wanted = (signal.SIGTERM, signal.SIGHUP) if threading.current_thread() is threading.main_thread() else ()
-    numbers = [number for number in wanted if signal.getsignal(number) == signal.SIG_DFL]
+
+    def cancel() -> None:
+        if task.cancelling():
+            with suppress(OSError):
+                tell(f"the repair is being taken back; after `kill -9 {os.getpid()}` no host could mount the device")
+        else:
+            task.cancel()
+
+    wanted = SIGNALS if threading.current_thread() is threading.main_thread() else ()
+    numbers = [number for number in wanted if signal.getsignal(number) != signal.SIG_IGN]
     for number in numbers:
-        loop.add_signal_handler(number, lambda: task.cancelling() or task.cancel())
+        loop.add_signal_handler(number, cancel)
     try:
         yield
     finally:
@@ -181,7 +206,7 @@ def check(
     undo = undo or UndoPath()
 
     async def work(world: World, disk: Disk, claim: Claim | None) -> Report:
-        with _cancelled_by_signals():
+        with _cancelled_by_signals(tell) if repair else nullcontext():
             return await fsck.check(
                 world, disk, repair=repair, progress=progress, claim=claim or Sole(world, disk), told=told, undo=undo,
                 scratch=scratch, choice=choice,
@@ -205,10 +230,20 @@ def check(
                 return asyncio.run(of_dump())
             return on_disk(path, work, tell, writes=repair, closes_record=False)
     except (KeyboardInterrupt, asyncio.CancelledError):
-        state = "is as it was" if undo.path is None else f"needs the same command again, or an undo with {undo.path}"
-        raise ClusterError(f"the {'repair' if repair else 'check'} was interrupted, and {path} {state}") from None
+        raise ClusterError(f"the {'repair' if repair else 'check'} was interrupted, and {_state(path, undo)}") from None
+    except ClusterError as error:
+        if repair:  # Its findings may have been printed as repaired.
+            raise ClusterError(f"{error}. {_state(path, undo)}") from None
+        raise
     finally:
         undo.close()
+
+
+def _state(path: Path, undo: UndoPath) -> str:
+    if undo.path is None:
+        return f"{path} is as it was"
+    command = shell_words(["corral", "gfs", "undo-repair", str(path), str(undo.path)])
+    return f"{path} needs the same command again before a mount, or: {command}"
 
 
 def undo_repair(path: Path, undo: Path, *, tell: Tell) -> int:
@@ -218,8 +253,11 @@ def undo_repair(path: Path, undo: Path, *, tell: Tell) -> int:
         with undo.open("rb") as file:
             return await fsck.undo_repair(world, disk, file, claim or Sole(world, disk))
 
-    with _errors(path, "is not restored", undo.parent):
-        return on_disk(path, work, tell, writes=True, closes_record=False)
+    try:
+        with _errors(path, "is not restored", undo.parent):
+            return on_disk(path, work, tell, writes=True, closes_record=False)
+    except KeyboardInterrupt:
+        raise ClusterError(f"the undo was interrupted, and {path} needs the same command again") from None
 
 
 def dump(path: Path, target: Path, *, tell: Tell, progress: Progress, keeps_names: bool, choice: Choice) -> int:

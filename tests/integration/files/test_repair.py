@@ -7,6 +7,7 @@ import os
 import signal
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -66,8 +67,13 @@ import os, sys
 from corral.cli.gfs import fsck
 from corral.cli.main import main
 
-signals = [int(sys.argv.pop())]
-fsck.Stages.__call__ = lambda _, stage, *__: stage == "directories" and signals and os.kill(os.getpid(), signals.pop())
+signals = [int(sys.argv.pop())] * 3  # An operator is impatient.
+
+def interrupt(_, stage, *__):
+    while stage == "directories" and signals:
+        os.kill(os.getpid(), signals.pop())
+
+fsck.Stages.__call__ = interrupt
 main()
 """
 
@@ -88,6 +94,28 @@ def test_an_interrupted_repair_leaves_the_image_as_it_was(image: Path, number: i
     else:
         assert (done.returncode, "is as it was" in done.stderr, undo.exists()) == (1, True, False)
     assert image.read_bytes() == before
+
+
+def test_a_repair_keeps_its_undo_file_from_the_repair_of_another_device(image: Path) -> None:
+    undo, other, before = image.with_name("undo"), image.with_name("other"), image.read_bytes()
+    other.write_bytes(before)
+
+    def second() -> None:
+        with pytest.raises(ClusterError, match=r"may be needed.* is as it was"):
+            repairs.check(other, tell=print, repair=True, undo=repairs.UndoPath(undo))
+
+    with ThreadPoolExecutor() as thread:
+        first = repairs.UndoPath(undo)
+        repairs.check(image, tell=print, repair=True, undo=first, told=lambda _: thread.submit(second).result())
+    repairs.undo_repair(image, undo, tell=print)
+    assert image.read_bytes() == before, "GFS-101"
+
+
+def test_an_impossible_undo_file_shows_before_the_search_for_a_superblock(tmp_path: Path) -> None:
+    (tmp_path / "image").write_bytes(bytes(1 << 20))
+    undo = repairs.UndoPath(tmp_path / "no" / "undo")
+    with pytest.raises(ClusterError, match="cannot be created"):
+        repairs.check(tmp_path / "image", tell=print, repair=True, undo=undo, choice=repairs.choose(None, "c:n"))
 
 
 def test_a_check_advises_no_repair_of_a_mounted_filesystem(tmp_path: Path) -> None:

@@ -2,7 +2,7 @@
 
 from asyncio import CancelledError
 from errno import EBUSY, EINVAL, EIO, ENOSPC
-from io import BytesIO
+from io import BufferedRandom, BytesIO
 from random import Random
 
 import pytest
@@ -168,7 +168,14 @@ def test_a_full_disk_below_the_undo_file_leaves_the_device_as_it_was(room: int) 
 
     class FullUndo(check.MemoryUndo):
         def open(self, ticket, *, resume):
-            return Full()
+            self.file = BufferedRandom(Full())
+            return self.file
+
+        def sync(self):
+            self.file.flush()
+
+        def remove(self):
+            self.file.raw.close()
 
     m = damaged()
     before = bytes(m.disk.content)
@@ -192,6 +199,21 @@ def test_a_cancelled_repair_leaves_the_device_as_it_was(last: str) -> None:
 
     m.run(cancelled())
     assert m.disk.content == before, "GFS-147"
+
+
+def test_a_failed_second_attempt_removes_the_mark_from_a_block_that_was_unreadable() -> None:
+    def end_with(error: BaseException) -> None:
+        def progress(stage: str, *_: int) -> None:
+            if stage == "directories":
+                raise error
+
+        with pytest.raises(type(error)):
+            repair(m, undo=file, progress=progress)
+
+    m, file = opened(Mounted(4096).disk.content, {fmt.SUPERBLOCK_AT}), check.MemoryUndo()
+    end_with(GeneratorExit())  # This leaves the mark, as a kill does.
+    end_with(CancelledError())
+    assert not undo.ticket_in(bytes(m.disk.content[place(fmt.SUPERBLOCK_AT)])), "GFS-147"
 
 
 @pytest.mark.parametrize("start", [63 * 512, 1 << 20, 3 << 20])

@@ -8,7 +8,7 @@ GFS-147  A repair that fails or is cancelled leaves the device as it was, if it 
 
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from errno import EINVAL
+from errno import ECANCELED, EINVAL
 from io import BytesIO
 from typing import IO, Final, Protocol, final, runtime_checkable
 
@@ -56,6 +56,7 @@ class Queued(Protocol):
     """A disk whose writes go on when their caller is cancelled."""
 
     async def wait_quiet(self) -> None: ...
+    def forget_failed_flush(self) -> bool: ...
 
 
 @final
@@ -81,6 +82,10 @@ def silent(_stage: str, _done: int, _total: int) -> None:
     """Shows no progress."""
 
 
+def _refuse_write() -> Awaitable[None] | None:
+    raise OSError(ECANCELED, "the repair has ended")
+
+
 async def check(
     world: World,
     disk: Disk,
@@ -100,6 +105,10 @@ async def check(
     run = _Run(Means(world, progress or silent, scratch, is_empty), disk, claim, told)
     # A node that was killed may have left its last commit only in the device's cache (GFS-4).
     await disk.flush()
+    may_search = repair and bool(choice.table) and run.device.blocks > SUPERBLOCK_AT
+    if may_search and undo is not None and not ticket_in(bytes(await run.device.read(SUPERBLOCK_AT))):
+        undo.open(new_ticket(world), resume=False)  # An unusable file must not show only after a search of hours.
+        undo.remove()
     located = await locate(run.device, choice, run.means.progress, is_empty)
     report = await (run.repair(located, undo or MemoryUndo()) if repair else run.preview(located))
     run.means.progress("done", 1, 1)
@@ -111,7 +120,7 @@ class _Run:
     def __init__(self, means: Means, disk: Disk, claim: Access | None, told: Callable[[Finding], None] | None) -> None:
         self.means: Final = means
         self.disk: Final = Readable(disk)
-        self.device: Final = Device(means.world, self.disk, None if claim is None else claim.guard)
+        self.device = Device(means.world, self.disk, None if claim is None else claim.guard)
         self._claim: Final = claim
         self._told: Final = told
 
@@ -171,15 +180,19 @@ class _Run:
     async def repair(self, located: Located, file: UndoFile) -> Report:
         device, progress = self.device, self.means.progress
         undo, ticket, is_resumed = await self._begin(located.superblock, file)
+        assert undo.begun is not None
         has_written = is_resumed
-        unmarked = undo.old(SUPERBLOCK_AT) or located.superblock.image(SUPERBLOCK_AT)
+        # It is read now, because a file whose buffer does not fit on its disk cannot be read either.
+        unmarked = undo.old(SUPERBLOCK_AT) or undo.begun.superblock.image(SUPERBLOCK_AT)
         try:
-            await device.write(SUPERBLOCK_AT, [marked(located.superblock, ticket)], flush=True)
             if is_resumed:
                 undo.cut_torn_end()
-                await undo.restore(device)
+                await _restore(undo, device)
+                has_written = False
                 old = undo.old(SUPERBLOCK_AT) or fmt.ZERO_BLOCK
                 located = located._replace(is_overwritten=await is_overwritten(device, located.superblock, old))
+            else:
+                await device.write(SUPERBLOCK_AT, [marked(located.superblock, ticket)], flush=True)
             repair = await self._prepare(located)
             report = await self._tell(repair, repairs=True)
             if repair.findings.count and report.repairable:
@@ -190,27 +203,44 @@ class _Run:
                 file.sync()
                 has_written = True
                 await apply.write(repair, device, progress)
-                return report
+            else:
+                await self._take_back(None, unmarked, file)
         except GeneratorExit:  # Nothing can be awaited any more.
             raise
         except BaseException:
-            # GFS-147. If this fails too, the next repair goes on.
-            with suppress(OSError):
-                await self._take_back(undo if has_written else None, unmarked, file)
+            with suppress(OSError):  # The mark stays, and the next repair goes on.
+                await self._give_up(undo if has_written else None, unmarked, file)
             raise
-        await self._take_back(undo if has_written else None, unmarked, file)
         return report
+
+    async def _give_up(self, undo: Undo | None, unmarked: bytes, file: UndoFile) -> None:
+        """GFS-147. It tries twice, because the end of a login first fails the output and then cancels the repair."""
+        try:
+            await self._take_back(undo, unmarked, file)
+            return
+        except GeneratorExit:
+            raise
+        except BaseException:
+            pass
+        await self._take_back(undo, unmarked, file)
 
     async def _take_back(self, undo: Undo | None, unmarked: bytes, file: UndoFile) -> None:
         """Restores the blocks in `undo`, and removes the mark."""
-        disk = self.disk.disk
+        device = await self._stop_writes()
+        if undo is not None:
+            await _restore(undo, device)
+        await device.write(SUPERBLOCK_AT, [unmarked], flush=True)
+        file.remove()
+
+    async def _stop_writes(self) -> Device:
+        """Returns a new device when the former one writes no more. Its parallel transfers outlive a cancellation."""
+        former, disk = self.device, self.disk.disk
+        self.device = Device(self.means.world, self.disk, former.guard)
+        former.guard = _refuse_write
         if isinstance(disk, Queued):
             await disk.wait_quiet()
-        if undo is not None:
-            await undo.restore(self.device)
-            await self.device.write(CANDIDATE_AT, [undo.old(CANDIDATE_AT) or fmt.ZERO_BLOCK])
-        await self.device.write(SUPERBLOCK_AT, [unmarked], flush=True)
-        file.remove()
+            disk.forget_failed_flush()
+        return self.device
 
     async def _begin(self, superblock: Superblock, file: UndoFile) -> tuple[Undo, int, bool]:
         """Claims the device. Returns the undo file, its ticket, and whether it is that of an interrupted repair."""
@@ -248,6 +278,15 @@ class _Run:
         return undo
 
 
+async def _restore(undo: Undo, device: Device) -> int:
+    """Restores the blocks of a repair under its mark, which its last write replaces. Returns their number."""
+    assert undo.begun is not None
+    await device.write(SUPERBLOCK_AT, [marked(undo.begun.superblock, undo.begun.ticket)], flush=True)
+    if await hold.is_held(device, undo.begun.superblock):
+        await device.write(CANDIDATE_AT, [undo.old(CANDIDATE_AT) or fmt.ZERO_BLOCK])
+    return await undo.restore(device)
+
+
 async def undo_repair(world: World, disk: Disk, file: IO[bytes], claim: Access | None = None) -> int:
     """Puts back the blocks that a repair has changed, and returns their number. It may be repeated after an
     interruption. Raises OSError if the device has changed since the repair, or is in use."""
@@ -259,8 +298,7 @@ async def undo_repair(world: World, disk: Disk, file: IO[bytes], claim: Access |
     if claim is not None:
         await claim.take(superblock)
         await undo.refuse_changed(device)
-    await device.write(SUPERBLOCK_AT, [marked(superblock, undo.begun.ticket)], flush=True)
-    count = await undo.restore(device)
+    count = await _restore(undo, device)
     for number in HEAD:
         old = undo.old(number)
         if number == CLAIM_AT and claim is not None:
