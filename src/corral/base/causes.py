@@ -14,6 +14,7 @@ from corral.base.endpoints import port_of
 from corral.base.ids import MemberId, NodeId
 
 REPAIR: Final = "a repair"  # With these words, a mount begins the text of its wait for a damaged journal.
+HELD: Final = "it was repaired, and waits for an operator"  # A mount refuses to begin with these words (GFS-148).
 Label = Callable[[NodeId], str]  # `3` or `3 (gamma)`
 
 

@@ -26,6 +26,7 @@ from corral.gfs.filesystem import GfsFilesystem
 from corral.gfs.volume import VolumeOptions
 from corral.ipc.answers import SETTINGS
 from corral.participant.endpoint import native_endpoint
+from corral.participant.filesystem.datastorecheck import DatastoreCheck
 from corral.participant.filesystem.mount import NativeMount, log_damage
 from corral.participant.participant import Participant
 from corral.real.disk.hostfiles import mounted_disk
@@ -43,9 +44,10 @@ STOPS: Final = "corrald has stopped"
 
 @final
 class Attachment:
-    """Implements `renewal.Attached`. `loop_ends` is called at the end of `asyncio.run`, and must lead to `close`."""
+    """Implements `renewal.Attached`. `loop_ends` is called at the end of `asyncio.run`, and must lead to `close`. An
+    attachment that `renews` follows an earlier one of the same opening."""
 
-    def __init__(self, device: str, socket: str, loop_ends: Callable[[], None], *, leaves: bool) -> None:
+    def __init__(self, device: str, socket: str, loop_ends: Callable[[], None], *, leaves: bool, renews: bool) -> None:
         self.access: Access
         self.uuid: bytes
         self.is_leaving = False
@@ -54,6 +56,7 @@ class Attachment:
         self._socket = socket
         self._loop_ends = loop_ends
         self._leaves = leaves
+        self._renews = renews
         self._world: RealWorld
         self._participant: Participant
         self._disk: OpenedDisk | None = None
@@ -130,10 +133,16 @@ class Attachment:
             self._disk,
             VolumeOptions(withdrawn=self._withdrawn, damaged=log_damage),
             gives_up=False,  # corrald would kill the program
+            datastore=DatastoreCheck(self._participant, lambda _: False, is_automatic=self._is_automatic),
         )
         filesystem = await self._native.open_for_program()
         self.uuid = self._native.superblock.uuid
         return filesystem
+
+    def _is_automatic(self, name: str) -> bool:
+        """GFS-148. A filesystem that is no datastore may never have a mount, so there the start of a program counts as
+        the decision of an operator."""
+        return self._renews or any(each.name == name for each in self._participant.identity.datastores)
 
     @property
     def waits_for(self) -> str:

@@ -4,6 +4,7 @@ import asyncio
 import os
 from collections.abc import AsyncGenerator, Generator, Iterator
 from contextlib import contextmanager
+from itertools import count
 from types import TracebackType
 from typing import Any, Final, final
 from weakref import WeakSet
@@ -22,7 +23,10 @@ class Opening:
     returns."""
 
     def __init__(self, device: str, socket: str, seconds: Seconds = 0) -> None:
-        self.renewal: Final = Renewal(lambda: Attachment(device, socket, self._loop_ends, leaves=seconds > 0), seconds)
+        earlier = count()
+        self.renewal: Final = Renewal(
+            lambda: Attachment(device, socket, self._loop_ends, leaves=seconds > 0, renews=next(earlier) > 0), seconds
+        )
         self._closing: asyncio.Task[None] | None = None
         self._guard: AsyncGenerator[None, None] | None = None
         self._ending: asyncio.Task[None] | None = None  # closes it at the end of `asyncio.run`

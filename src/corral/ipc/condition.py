@@ -179,6 +179,7 @@ class MountCondition(msgspec.Struct, frozen=True, kw_only=True):
     lun: LunState | None = None
     fullest_quota: QuotaUse | None = None
     lacks_device: bool = False  # Its host has no such device. Only a line of /etc/fstab or a datastore is checked.
+    overwritten: bool = False  # Another program has replaced the label of its device.
 
     @property
     def shown_state(self) -> str:
@@ -223,6 +224,7 @@ class MountReport(msgspec.Struct, frozen=True):
     lost_changes: ChangeLoss | None = None
     lun: LunState | None = None
     fullest_quota: QuotaUse | None = None
+    overwritten: bool = False
 
 
 def waiting_condition(guardian: int, waiting: WaitingMount) -> MountCondition:

@@ -10,7 +10,7 @@ from typing import Final, Literal, get_args
 import msgspec
 
 from corral.base.capabilities import Capability
-from corral.base.causes import ClosedPort, Probation, unpacked
+from corral.base.causes import HELD, ClosedPort, Probation, unpacked
 from corral.base.ids import NodeId
 from corral.base.text import shell_word, shell_words
 from corral.base.time import SECOND
@@ -376,6 +376,11 @@ class MountFault(HealthFinding, frozen=True):
     datastore: str = ""  # This is empty for another filesystem, and if no node reports its datastores.
 
     @property
+    def _last_refusal(self) -> str:
+        mount = self.mount
+        return mount.waiting.error if mount.waiting else mount.returns.last_error if mount.returns else mount.reason
+
+    @property
     def _needs_device(self) -> bool:
         return self.mount.lacks_device and self.mount.state is not MountState.NOT_ANSWERING
 
@@ -414,6 +419,11 @@ class MountFault(HealthFinding, frozen=True):
                 return NextStep(text, site.datastore("start", self.datastore))
             if mount.state is MountState.MISSING:
                 return site.step(node, text, site.mount(node, mount))
+        if HELD in self._last_refusal and site.answers:
+            text = "read the findings of the repair; this then mounts it, after which the repair cannot be taken back"
+            if self.datastore:
+                return NextStep(text, site.datastore("start", self.datastore))
+            return site.step(node, text, site.mount(node, mount))
         if mount.waiting is not None:
             return _for_waiting(mount.waiting, site, node, "repair that cause")
         if mount.returns is not None:
@@ -521,6 +531,8 @@ class Damage(HealthFinding, frozen=True):
     def cause(self, site: Site, node: NodeId) -> str:
         mount = self.mount
         damaged, where = f"filesystem {mount.filesystem} is damaged", f"{mount.mountpoint} on {site.node(node)}"
+        if mount.overwritten:
+            return f"{damaged}: another program has written to the LUN of {where}, so any file may have wrong bytes"
         if mount.damaged_journal:
             reason = mount.damaged_journal.partition("; ")[0]
             return f"{damaged}: no node can replay a journal ({reason}), so programs wait in the mount {where}"
@@ -533,6 +545,7 @@ class Damage(HealthFinding, frozen=True):
 
     def next_step(self, site: Site, node: NodeId) -> NextStep:
         text = "unmount it on every node, copy the LUN, and run `corral gfs fsck --repair` after this preview"
+        text = "take the LUN away from that program or host; then " * self.mount.overwritten + text
         return site.step(node, text, f"corral gfs fsck {shell_word(self.mount.device)}")
 
 

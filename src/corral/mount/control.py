@@ -11,14 +11,13 @@ from pathlib import Path
 from typing import Final
 
 from corral.asking import answer_to
-from corral.base.causes import Unknown, WaitCause, unpacked
+from corral.base.causes import HELD, Unknown, WaitCause, unpacked
 from corral.base.errors import ClusterError
 from corral.base.text import shell_word
 from corral.base.world import ProcessId
 from corral.fuse.mounting import is_dead
 from corral.fuse.mounttable import SUBTYPE, is_mounted, mounted_at, namespaces_with
 from corral.fuse.restart.waiting import waits_at
-from corral.gfs.disk.hold import HELD
 from corral.ipc.answers import MEMBERSHIP
 from corral.ipc.restart import WaitingMount
 from corral.mount import callers, processes, servers

@@ -32,6 +32,7 @@ from corral.fuse.restart import takeover
 from corral.fuse.restart.ledger import SERVER
 from corral.fuse.servername import NO_CONNECTION, take_name
 from corral.fuse.session import Session
+from corral.gfs.admin.scrub.fixed import note_overwritten
 from corral.gfs.filesystem import GfsFilesystem
 from corral.gfs.volume import VolumeOptions
 from corral.ipc.answers import SETTINGS
@@ -141,7 +142,9 @@ async def serve(
     continues = succession is not None and succession.is_planned
     is_here, is_its_device = partial(is_place_of, socket, mountpoint), partial(is_device_of, device)
     is_automatic = succession is not None or callers.is_automatic()
-    datastore = DatastoreCheck(participant, is_here, is_its_device, continues=continues, is_automatic=is_automatic)
+    datastore = DatastoreCheck(
+        participant, is_here, is_its_device, continues=continues, is_automatic=lambda _: is_automatic
+    )
     native = NativeMount(
         world, participant, disk, volume_options, succeeds=succession is not None, lockproto=options.lockproto,
         datastore=datastore,
@@ -368,6 +371,7 @@ def _report(
     reporter.lost_pages = native.filesystem.content.lost_pages
     volume, recovery = native.filesystem.volume, native.filesystem.recovery
     reporter.marked_damaged, reporter.damaged_journal = lambda: volume.superblock.is_damaged, lambda: recovery.damage
+    reporter.is_overwritten = partial(note_overwritten, volume)
     reporter.kept_for = native.peers.keeper.kept_for
     if cluster.succession is not None:
         reporter.is_successor, reporter.losses = True, cluster.succession.losses

@@ -84,6 +84,8 @@ class MountReporter:
         self.sync = ""
         self.lost_pages: LostPages | None = None
         self.last_scrub: Callable[[], Awaitable[LastScrub]] | None = None
+        self.is_overwritten: Callable[[], Awaitable[bool]] | None = None
+        self._overwritten = False
         self.lun: LunWatch | None = None
         self._scrub: ScrubResult | None = None
         self._quota: QuotaUse | None = None
@@ -119,6 +121,7 @@ class MountReporter:
             marked_damaged=self.marked_damaged(), damaged_journal=self.damaged_journal(), scrub=self._scrub,
             lost_changes=ChangeLoss(lost_at, lost_files) if lost_at else None,
             lun=None if self.lun is None else self.lun.state(), fullest_quota=self._quota,
+            overwritten=self._overwritten,
         )  # fmt: skip
         return msgspec.to_builtins(report)
 
@@ -138,6 +141,9 @@ class MountReporter:
             if self._world.now() >= self._quota_stale_at and isinstance(self._filesystem, Limiting):
                 self._quota = await _fullest_quota(self._filesystem)
                 self._quota_stale_at = self._world.now() + (QUOTA_FRESH_NS if self._quota else 0)
+        if self.is_overwritten is not None and not self._overwritten:
+            with suppress(OSError, ClusterError):
+                self._overwritten = await self.is_overwritten()
         self._stale_at = self._world.now() + FRESH_NS
 
     def _report(self) -> MountReport:

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from corral.base.causes import HELD
 from corral.deploy.disks.judgement import MARK_AT, mark
 from tests.integration.commands import CORRAL, Local, command, local
 from tests.support import manual
@@ -29,6 +30,7 @@ print(flush=True)
 while os.preadv(image, [block], 0):
     time.sleep(0.01)
 """
+OPENS = "import asyncio, corral, sys; asyncio.run(corral.open_filesystem(*sys.argv[1:]).__aenter__())"
 
 
 def image(path: Path, size: int = 128 << 20) -> str:
@@ -158,6 +160,9 @@ def test_a_stopped_datastore_is_repaired_and_a_dead_one_keeps_no_other(local, tm
     with (place(local, 2) / "greeting").open():
         assert "is in use by" in refusal(local, "datastore", "stop", "vms")
     assert len(listed(local)["vms"]["hosts"]) == 3
+    with open(luns["vms"], "r+b") as file:
+        file.write(bytes(512) + b"LABELONE")
+    until(lambda: "another program has written" in command("health", local.dir, check=False).stdout, "GFS-146")
     command("node", "standby", "3", local.dir)
     command("datastore", "stop", "vms", local.dir)
     command("node", "resume", "3", local.dir)
@@ -170,6 +175,8 @@ def test_a_stopped_datastore_is_repaired_and_a_dead_one_keeps_no_other(local, tm
         file.write(bytes(17 * 4096))
     assert "corral gfs fsck" in refusal(local, "datastore", "start", "vms")
     command("gfs", "fsck", "--repair", "--undo", str(tmp_path / "undo"), luns["vms"], check=False)
+    program = [sys.executable, "-c", OPENS, luns["vms"], local.socket(1)]
+    assert HELD in subprocess.run(program, capture_output=True, text=True, check=False).stderr, "GFS-148"
     assert "is mounted on 3 of 3 hosts" in command("datastore", "start", "vms", local.dir).stdout
 
     command("cluster", "stop", "--yes", local.dir)

@@ -128,18 +128,21 @@ def test_a_check_advises_no_repair_of_a_mounted_filesystem(tmp_path: Path) -> No
 
 
 def test_a_boot_mounts_a_repaired_image_only_after_its_release(image: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def boot() -> None:
+    async def boot(*, read_only: bool = False) -> None:
         world = RealWorld("/nonexistent")
         try:
-            mount, _ = await standalone.open_mount(world, str(image), MountOptions(), VolumeOptions())
+            mount, _ = await standalone.open_mount(
+                world, str(image), MountOptions(), VolumeOptions(read_only=read_only)
+            )
             await mount.open(None)
             await mount.close()
         finally:
             await world.close()
 
     monkeypatch.setattr(callers, "CGROUP", image.with_name("cgroup"))
-    callers.CGROUP.write_text("0::/system.slice/srv-data.mount\n")
     repairs.check(image, tell=print, repair=True, undo=repairs.UndoPath(image.with_name("undo")))
+    asyncio.run(boot(read_only=True))  # The operator looks at it.
+    callers.CGROUP.write_text("0::/system.slice/srv-data.mount\n")
     repaired = image.read_bytes()
     with pytest.raises(ClusterError, match="waits for an operator"):
         asyncio.run(boot())

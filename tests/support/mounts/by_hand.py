@@ -101,7 +101,7 @@ class MountsByHand(Cluster):
                 lambda datastore: datastore.mountpoint == self.places.get(number),
                 lambda datastore: datastore.device == "/dev/sdb",
                 continues=number in self.continuing,
-                is_automatic=number in self.automatic,
+                is_automatic=lambda _: number in self.automatic,
             )
             lockproto = self.lockprotos.get(number, DEFAULT)
             member = NativeMount(world, participant, disk, options, lockproto=lockproto, datastore=check)

@@ -113,11 +113,13 @@ def test_a_filesystem_without_the_label_is_a_warning(site):
     site.image.unlink()
     images.mkfs(site.image, 16 << 20, cluster="a", name="b", journals=1, tell=print)
     assert [level for level, _ in site.found("LABEL")] == ["ok"]
-    for head, text in ((bytes(512), "has no label"), (bytes(512) + b"EFI PART", "below a partition table")):
+    table = bytes(512) + b"EFI PART"
+    for head, text in ((table, "overwritten"), (table, "below a partition table"), (bytes(1024), "has no label")):
         with site.image.open("r+b") as file:
             file.write(head)
         assert site.complaints() == {"LABEL": "warning"}
         assert text in site.found("LABEL")[0][1]
+        images.mkfs(site.image, None, cluster="a", name="b", journals=1, tell=print)  # It keeps a partition table.
 
 
 def test_a_good_device_has_no_complaints_and_is_not_changed(site):

@@ -177,6 +177,8 @@ FAULTS = [
     ("MOUNT_DEAD", mounted(DEAD, in_fstab=True), 2, "mount /srv/data"),
     ("MOUNT_DEAD", mounted(DEAD, mountpoint="/a b", options="ro"), 2, "corral gfs mount /dev/sdb '/a b' -o ro"),
     ("MOUNT_DEAD", mounted(DEAD, namespace_pid=9), 2, "nsenter --mount --target 9 corral gfs mount /dev/sdb /srv/data"),
+    ("MOUNT_DEAD", mounted(DEAD, waiting=replace(FAILED, error=causes.HELD), in_fstab=True), 2, "mount /srv/data"),
+    ("MOUNT_DEAD", with_datastore(replace(DEAD, waiting=replace(FAILED, error=causes.HELD))), 2, START),
     ("MOUNT_DEAD", mounted(DEAD, waiting=FAILED), 2, "corral status"),
     ("MOUNT_DEAD", mounted(DEAD, waiting=replace(FAILED, **REFUSED)), 2, "tail /log"),
     ("MOUNT_RESTARTING", mounted(state=MountState.STARTING, waiting=RESTARTING), 2, "corral status"),

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final, final
 import click
 import msgspec
 
+from corral.base.capabilities import Capability
 from corral.base.text import shell_words
 from corral.cli.output import JsonStream, json_option, print_lines, print_result, tell, time_left
 
@@ -99,7 +100,7 @@ def fsck(device: Path, repair: bool, undo: Path | None, superblock: int | None, 
     if as_json:
         document.end({**msgspec.to_builtins(report), "clean": report.clean, "undo": file.path and str(file.path)})
     else:
-        if report.mounted_by or report.unclean:
+        if report.unclean or (report.mounted_by and not report.clean):  # A frozen copy has an open record too.
             user = report.mounted_by or "a node"
             print_lines(
                 f"It is still mounted, or its mount has failed: {user} has not unmounted it. "
@@ -111,7 +112,10 @@ def fsck(device: Path, repair: bool, undo: Path | None, superblock: int | None, 
             command = shell_words(["corral", "gfs", "undo-repair", str(device), str(file.path)])
             print_lines(f"Until the next mount that writes, this takes the repair back: {command}")
             if report.found:
-                print_lines("No host mounts it by itself before `corral datastore start NAME`, or a mount by hand.")
+                print_lines(
+                    "No host mounts it by itself before `corral datastore start NAME` or a mount by hand, except a "
+                    f"host with {Capability.WITNESSES.lacking}."
+                )
         if report.cluster:
             print_lines(f"It is a datastore of the cluster {report.cluster}.")
         print_lines(repairs.summary(report))

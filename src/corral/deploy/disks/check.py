@@ -19,9 +19,10 @@ from corral.deploy.disks.cluster import ClusterView, view_of
 from corral.deploy.disks.findings import Finding, Level, judge, worst
 from corral.deploy.disks.keys import PATH_LIMIT_S, decoded, reason_of, tag_in
 from corral.deploy.disks.settings import DeviceSettings, read_and_flush, settings_of
-from corral.gfs.disk.format import BLOCK, SUPERBLOCK, SUPERBLOCK_AT, BlockDamaged
+from corral.gfs.disk.format import BLOCK, HEADER_SIZE, SUPER, SUPERBLOCK, SUPERBLOCK_AT, BlockDamaged
 from corral.gfs.disk.format import check as check_block
-from corral.gfs.disk.label import has_label, has_partitions
+from corral.gfs.disk.label import FIRST_BLOCKS, has_label, has_partitions, is_replaced
+from corral.gfs.disk.superblock import Superblock
 from corral.ipc.answers import DiskOfNode
 from corral.real.disk.blockdevices import SYSFS, device_at, device_number
 from corral.real.disk.layers import PLAIN_LAYERS, host_state
@@ -96,10 +97,15 @@ def _layers(sysfs: Path, number: int) -> Finding:
 
 def _label(request: Request, head: bytes) -> list[Finding]:
     """Returns no finding for a device without a filesystem of corral."""
+    block = head[SUPERBLOCK_AT * BLOCK :][:BLOCK].ljust(BLOCK, b"\0")
     try:
-        check_block(head[SUPERBLOCK_AT * BLOCK :][:BLOCK].ljust(BLOCK, b"\0"), SUPERBLOCK, SUPERBLOCK_AT)
+        check_block(block, SUPERBLOCK, SUPERBLOCK_AT)
     except BlockDamaged:
         return []
+    if is_replaced(head[: FIRST_BLOCKS * BLOCK], Superblock(*SUPER.unpack_from(block, HEADER_SIZE))):
+        text = "another program has overwritten the label, and perhaps files"
+        step = f"take the LUN away from that program, unmount it on every node, and run {request.command('gfs fsck')}"
+        return [Finding("LABEL", Level.WARNING, text, step)]
     if has_label(head):
         return [Finding("LABEL", Level.OK, "the label shows other programs that the device is in use")]
     step = f"run {request.command('gfs tune --label')} on one node"

@@ -5,14 +5,11 @@ The hold lies in the block of the candidate (owner.py), which that mount overwri
   GFS-148  After a repair of damage, no mount begins by itself before an operator has mounted or started the filesystem.
 """
 
-from typing import Final
-
+from corral.base.causes import HELD
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.device import Device
 from corral.gfs.disk.format import CANDIDATE_AT
 from corral.gfs.disk.superblock import MountRefused, Superblock
-
-HELD: Final = "it was repaired, and waits for an operator"
 
 
 def block_for(superblock: Superblock) -> bytes:

@@ -22,8 +22,8 @@ from corral.participant.participant import Participant
 class DatastoreCheck:
     """`is_here(datastore)` returns whether the mount is at the place of that datastore, and `is_its_device` whether it
     has the device of that datastore. A mount that `continues` one that was handed over has programs already, so only
-    another cluster is a reason to refuse it. A mount that `is_automatic` was started by no operator, and respects the
-    hold after a repair at any place."""
+    another cluster is a reason to refuse it. `is_automatic(name)` returns whether no operator has started this mount of
+    that filesystem. It then respects the hold after a repair at any place."""
 
     def __init__(
         self,
@@ -32,7 +32,7 @@ class DatastoreCheck:
         is_its_device: Callable[[AttachedDatastore], bool] = lambda _: True,
         *,
         continues: bool = False,
-        is_automatic: bool = False,
+        is_automatic: Callable[[str], bool] = lambda _: False,
     ) -> None:
         self._participant: Final = participant
         self._is_here: Final = is_here
@@ -56,7 +56,7 @@ class DatastoreCheck:
     async def verify(self, device: Device, superblock: Superblock) -> None:
         """Compares the LUN with the present configuration. Raises MountRefused, and OSError if the disk fails."""
         datastore = await self._verify_lun(device, superblock)
-        if self._is_automatic and not self._continues:
+        if self._is_automatic(superblock.name) and not self._continues:
             await refuse_held(device, superblock)
         if not (name := self._name) or self._continues:
             return

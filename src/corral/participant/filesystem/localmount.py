@@ -18,9 +18,9 @@ from corral.api.gfs import Notifier
 from corral.base.errors import ClusterError
 from corral.base.reservations import reserved
 from corral.base.world import Disk, OpenedDisk, World, always
+from corral.gfs.disk import hold
 from corral.gfs.disk.device import Device
-from corral.gfs.disk.format import LOCKS_MAX, PROOF, PROOF_AT, SUPERBLOCK_AT
-from corral.gfs.disk.hold import refuse_held
+from corral.gfs.disk.format import CANDIDATE_AT, LOCKS_MAX, PROOF, PROOF_AT, SUPERBLOCK_AT
 from corral.gfs.disk.overlay import Overlay
 from corral.gfs.disk.owner import LOOK_INTERVAL, Ownership, Writer, new_ticket, read_ticket
 from corral.gfs.disk.superblock import MountRefused
@@ -74,9 +74,12 @@ class LocalMount:
             ownership = Ownership(world, self._disk, superblock.uuid, self._me)
             await refuse_others(ownership, superblock, await read_signs(ownership.device, superblock), log_watching)
             if self._is_automatic:
-                await refuse_held(ownership.device, superblock)
+                await hold.refuse_held(ownership.device, superblock)
+            keeps_hold = self._options.read_only and await hold.is_held(ownership.device, superblock)
             await ownership.open(beside=False)
             self._ownership = ownership
+            if keeps_hold:  # The operator only looks, and the candidate has taken the block of the hold.
+                await ownership.device.write(CANDIDATE_AT, [hold.block_for(superblock)], flush=True)
             self._signing = world.spawn(_regularly(world, self._sign), "gfs: show that the disk has an owner")
             self.filesystem = await _mount(world, self._disk, notifier, self._options, ownership)
             locks = MountLocks(world, LocalBackend(world, superblock.name, LOCKS_MAX))

@@ -21,16 +21,27 @@ from corral.gfs.volume import Volume
 
 PIECE: Final = 64  # So many blocks of a journal are read together.
 PIECE_COST: Final = 2  # Such a read counts as so many blocks, because it needs no decoding.
+OVERWRITTEN: Final = "another program has written to this device; any file may have wrong bytes"
+
+
+async def note_overwritten(volume: Volume) -> bool:
+    """Returns whether another program has written to the device, and records that as damage. Raises OSError."""
+    if not await is_overwritten(volume):
+        return False
+    with suppress(OSError):  # The superblock may be overwritten too.
+        await volume.learn_size()  # After a grow, the former last block may have the data of a guest.
+    if not await is_overwritten(volume):  # The second read also excludes a bad transfer.
+        return False
+    volume.damage(BlockDamaged(0, OVERWRITTEN), "label")
+    return True
 
 
 async def check_label(survey: Survey, superblocks: Superblocks) -> list[Finding]:
     """Reports an overwritten device (GFS-146). It records a label that the superblock does not know yet, because
     `tune --label` and versions without WITNESSES do not."""
     volume = survey.volume
-    if await is_overwritten(volume) and await is_overwritten(volume):  # The second read excludes a bad transfer.
-        return [
-            Finding("damaged", 0, "label: another program has written to this device; any file may have wrong bytes")
-        ]
+    if await note_overwritten(volume):
+        return [Finding("damaged", 0, f"label: {OVERWRITTEN}")]
     if survey.rewrite and not volume.superblock.compatible & fmt.LABELED:
         with suppress(BlockDamaged):
             head = await read_disk(volume, 0, label.FIRST_BLOCKS)
