@@ -27,6 +27,7 @@ from corral.ipc.condition import (
     NodeCondition,
 )
 from corral.monitor import findings
+from corral.monitor.damage import Damage
 from corral.monitor.datastorechecks import check_datastores
 from corral.monitor.datastores import configured_datastores
 from corral.monitor.findings import HealthFinding
@@ -364,7 +365,7 @@ def _damage(snapshot: Snapshot) -> Failed:
     mounts = [(node, mount) for node, mount in mounts if mount.knows_damage]
     mounts.sort(key=lambda each: (bool(each[1].damaged_journal), each[1].damaged_blocks, each[0] == snapshot.asked))
     for node, mount in {mount.filesystem: (node, mount) for node, mount in mounts}.values():
-        yield CheckCode.FILESYSTEM_DAMAGED, node, findings.Damage(mount)
+        yield CheckCode.FILESYSTEM_DAMAGED, node, Damage(mount)
 
 
 def _freezes(snapshot: Snapshot) -> Failed:
