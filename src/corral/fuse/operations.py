@@ -48,7 +48,7 @@ from corral.fuse.ioctl import (
 )
 from corral.fuse.restart.detours import Detours
 from corral.fuse.restart.ledger import CLONED, CLONING, DIRECTORY, FLAGS, Ledger
-from corral.fuse.restart.losses import report_loss
+from corral.fuse.restart.losses import is_sync_by_open, refuse_second_open, remember_failed_open, report_loss
 from corral.fuse.restart.stakes import HARMLESS, Durability, Stakes
 from corral.fuse.xattrs import XattrOperations
 
@@ -135,6 +135,15 @@ class FuseOperations:
             has_detour = bool(self._ledger.lost.at) and self._detours is not None and self._detours.take(node)
             report_loss(self._ledger, node, head[4], head[6], is_syncfs=head[1] == p.SYNCFS, has_detour=has_detour)
         return b""
+
+    async def _sync_by_open(self, node: int, head: p.Head, flags: int) -> None:
+        """Syncs a file or directory before the command `sync` opens it (FUSE-36)."""
+        refuse_second_open(self._ledger, node, head[6], flags)
+        try:
+            await (self.fsync(node, head, (0, 0)) if head[1] == p.OPEN else self.fsyncdir(node, head, (0, 0)))
+        except OSError:
+            remember_failed_open(self._ledger, node, head[6])
+            raise
 
     # --- the kernel's references ---------------------------------------------------------------------------------
 
@@ -295,6 +304,8 @@ class FuseOperations:
         return self.filesystem.release(node, handle, flock_owner)
 
     async def open(self, node: int, head: p.Head, body: Body) -> Payload:
+        if is_sync_by_open(body[0], head[6]):
+            await self._sync_by_open(node, head, body[0])
         return self._open_out(node, await self.filesystem.open(node, body[0], _caller(head)), body[0])
 
     async def create(self, node: int, head: p.Head, body: Body) -> Payload:
@@ -440,6 +451,8 @@ class FuseOperations:
     # --- directories ---------------------------------------------------------------------------------------------
 
     async def opendir(self, node: int, head: p.Head, body: Body) -> Payload:
+        if is_sync_by_open(body[0], head[6]):
+            await self._sync_by_open(node, head, body[0])
         opened = await self.filesystem.opendir(node, body[0], _caller(head))
         self.opened[opened.handle] = node
         self._ledger.handles.put(opened.handle, node, body[0] | DIRECTORY)

@@ -5,7 +5,7 @@ import errno
 import json
 import os
 import subprocess
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from fcntl import F_RDLCK, F_UNLCK
 from unittest import mock
 
@@ -370,6 +370,39 @@ def test_a_sync_whose_error_may_be_discarded_leaves_the_report_of_the_command(se
     assert [server.reports("backup", opcode=p.SYNCFS) for _ in range(2)] == [True, False]
     calls = (p.SYNCFS, p.SYNCFS, p.FSYNCDIR, p.SYNCFS)
     assert [server.reports("sync", opcode=opcode) for opcode in calls] == [True, True, True, False], "FUSE-35"
+
+
+def test_a_sync_command_that_only_opens_its_argument_syncs_it_and_learns_of_a_loss():
+    """The `sync` of uutils makes no further request. That of GNU tries again for writing."""
+    with closing(Server()) as server, program("sync") as sync:
+
+        def opens(opcode, *names, access=os.O_RDONLY, pid=sync):
+            with suppress(OSError):
+                return bool(server.ask(opcode, server.node(*names), access | os.O_NONBLOCK, 0, pid=pid))
+            return False
+
+        for argument in ((p.OPENDIR,), (p.OPEN, b"d", b"old")):
+            server.write(b"old")
+            assert opens(*argument)
+            server.crash()
+            assert server.failing_syncs() == set(), "FUSE-36"
+        server.lose()
+        assert opens(*argument, pid=os.getpid())
+        assert [opens(p.OPENDIR), opens(p.OPENDIR), opens(*argument)] == [False, True, False], "FUSE-36"
+        server.restart()
+        assert not opens(*argument, access=os.O_WRONLY), "FUSE-36"
+        assert opens(p.OPEN, b"d", b"other", access=os.O_WRONLY)
+        assert opens(*argument)
+
+
+@caught_by("FUSE-36", test_a_sync_command_that_only_opens_its_argument_syncs_it_and_learns_of_a_loss)
+def test_plant_only_an_fsync_syncs(patch):
+    patch.setattr(operations, "is_sync_by_open", lambda *_: False)
+
+
+@caught_by("FUSE-36", test_a_sync_command_that_only_opens_its_argument_syncs_it_and_learns_of_a_loss)
+def test_plant_the_second_open_hides_the_error(patch):
+    patch.setattr(operations, "remember_failed_open", lambda *_: None)
 
 
 def test_many_users_neither_fill_the_ledger_nor_use_up_the_report_of_root(server, monkeypatch):

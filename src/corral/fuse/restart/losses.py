@@ -8,6 +8,8 @@ FUSE-31  A mount reports the time of its last failure that has lost changes, and
 FUSE-35  After such a failure, the first fsync of the root directory by each user's command `sync` fails with EIO, in
          any session. No other user, no other program and no SYNCFS uses up that report. The other programs of each
          user share a second report.
+FUSE-36  When the command `sync` opens a file or directory, that counts as its fsync. If it fails, so does the command's
+         second attempt to open the file.
 """
 
 import errno
@@ -24,6 +26,8 @@ from corral.real.proc.tree import process_of, read_process
 ACKNOWLEDGED: Final = 1 << 61
 COMMAND_INFORMED: Final = 1 << 60  # This is added to the id of a user whose command `sync` has reported the loss.
 PROGRAM_INFORMED: Final = 1 << 59  # This is the same for the other programs of a user.
+FAILED_OPEN: Final = 1 << 58  # This is added to the slot of a command `sync` that could not open a file.
+SLOTS: Final = 1 << 12
 ROWS_MAX: Final = 1 << 15  # With so many rows, all further users but root count as OTHER_USERS.
 OTHER_USERS: Final = 1 << 32
 
@@ -117,6 +121,22 @@ def _take_mount(ledger: Ledger, user: int, thread: int, *, is_syncfs: bool) -> b
 
 def _is_command(thread: int) -> bool:
     return name_of(thread) == b"sync"
+
+
+def is_sync_by_open(flags: int, thread: int) -> bool:
+    """Returns whether the command `sync` opens an argument. That of uutils then calls only sync(2), which returns no
+    error and may not reach the mount. The flags spare opendir(3) and tar the look into /proc."""
+    return flags & (os.O_NONBLOCK | os.O_DIRECTORY | os.O_NOFOLLOW) == os.O_NONBLOCK and _is_command(thread)
+
+
+def remember_failed_open(ledger: Ledger, node: int, thread: int) -> None:
+    ledger.sessions.put(FAILED_OPEN | thread % SLOTS, thread, node)
+
+
+def refuse_second_open(ledger: Ledger, node: int, thread: int, flags: int) -> None:
+    """GNU's `sync` opens a file for writing if it cannot open it for reading, and would forget the first error."""
+    if flags & os.O_WRONLY and ledger.sessions.get(FAILED_OPEN | thread % SLOTS) == (thread, node):
+        raise OSError(errno.EIO, "the sync of this file has failed")
 
 
 def _key_of_user(ledger: Ledger, user: int, kind: int) -> int:
