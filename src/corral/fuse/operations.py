@@ -427,7 +427,7 @@ class FuseOperations:
         if command == quotas.IOCTL.command:
             return replies.ioctl_out(0) + await quotas.serve(self.filesystem, node, _caller(head), request)
         if command == acknowledging.IOCTL.command:
-            return replies.ioctl_out(0) + acknowledging.serve(self._ledger, head[4])
+            return replies.ioctl_out(0) + acknowledging.serve(self._ledger, head[4], request)
         if command not in (
             p.IOCTL_ADD_JOURNALS,
             growing.IOCTL.command,

@@ -482,7 +482,7 @@ class BarredPrograms(HealthFinding, frozen=True):
         )
 
     def next_step(self, site: Site, node: NodeId) -> NextStep:
-        text = "end these programs, and start them again; this lists them"
+        text = "end these programs and start them again, or see `corral gfs ack --help` for a daemon; this lists them"
         return site.step(node, text, f"ps -f -p {','.join(map(str, self.mount.barred))}")
 
 

@@ -207,6 +207,9 @@ def test_a_script_learns_that_its_command_has_lost_a_change(cluster):
     assert "is acknowledged" in command(*ack).stdout
     assert not warnings()
     assert json.loads(command(*ack, "--json").stdout) == {"at": 0, "files": 0}
+    assert script("os.mkdir('unbarred')") == "EIO"
+    command(*ack, f"--unbar={script('os.getpid()')}")
+    assert script("os.mkdir('unbarred')") is None
 
 
 def sync(path):

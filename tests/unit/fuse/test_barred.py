@@ -1,5 +1,6 @@
 """Tests the barring and killing of real processes after a failure, and the search for users in the kernel."""
 
+import errno
 import os
 import signal
 import subprocess
@@ -11,12 +12,14 @@ import pytest
 
 from corral.fuse import kernelusers
 from corral.fuse import protocol as p
+from corral.fuse.ioctl import acknowledging
 from corral.fuse.mounttable import MountEntry
 from corral.fuse.restart import barred
 from corral.fuse.restart.barred import Barred
 from corral.fuse.restart.ledger import Ledger
 from corral.fuse.restart.stakes import Durability, Stakes
 from corral.real.proc.tree import PF_KTHREAD, Process, all_processes, read_process, ticks_now
+from tests.support.gfs.mounted import fails
 from tests.support.plants.beside import caught_by
 from tests.support.real.stories import until
 
@@ -72,6 +75,9 @@ class Family:
         table = Barred(self.ledger, kills=kills)
         table.bar_victims(set(holders), all_processes(), since)
         return lambda *pids: [table.refuses(p.LOOKUP, pid, (b"f",)) for pid in pids]
+
+    def acknowledge(self, unbar, user=0):
+        acknowledging.serve(self.ledger, user, acknowledging.IOCTL.pack(unbar))
 
     def close(self):
         for pidfd in self._pidfds.values():
@@ -158,6 +164,34 @@ def test_holders_are_killed_with_their_descendants_and_an_ancestor_never(family)
     until(lambda: all(map(has_ended, (holder, child, grandchild, writer))), "the end of the barred processes")
     assert refused(family.root) == [True]
     assert family.child(family.root)
+
+
+def test_an_operator_ends_the_bar_of_a_daemon_and_of_no_other_process(family):
+    daemon, script = family.child(family.root), family.child(family.root)
+    older = family.child(daemon)
+    for parent in (daemon, script):
+        family.change_and_end(family.child(parent))
+    refused = family.fail(kills=True)
+    next_step = family.child(daemon)
+    family.acknowledge(0)
+    assert refused(daemon) == [True], "FUSE-15"
+    family.acknowledge(daemon)
+    assert refused(daemon, older, family.child(daemon)) == [False] * 3
+    assert refused(script, next_step) == [True] * 2, "FUSE-15"
+
+
+def test_no_operator_ends_the_bar_of_a_holder_or_one_that_would_come_back(family):
+    holder, daemon = family.child(family.root), family.child(family.root)
+    family.change_and_end(family.child(daemon))
+    refused = family.fail(holder)
+    worker = family.child(daemon)
+    assert refused(worker) == [True]
+    for pid, code in ((holder, errno.EBUSY), (worker, errno.ECHILD), (family.root, errno.ESRCH), ("x", errno.EINVAL)):
+        with fails(code):
+            family.acknowledge(pid)
+    with fails(errno.EPERM):
+        family.acknowledge(daemon, user=os.geteuid() + 1)
+    assert refused(holder, daemon, worker) == [True] * 3, "FUSE-15"
 
 
 def test_a_barred_process_that_has_ended_is_forgotten_before_its_parent_waits():

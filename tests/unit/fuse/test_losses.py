@@ -90,7 +90,7 @@ class Server:
 
     def acknowledge(self, user=0):
         ioctl = acknowledging.IOCTL
-        reply = self.ask(p.IOCTL, ROOT, 0, 0, ioctl.command, 0, ioctl.size, ioctl.size, bytes(ioctl.size), user=user)
+        reply = self.ask(p.IOCTL, ROOT, 0, 0, ioctl.command, 0, ioctl.size, ioctl.size, ioctl.pack(0), user=user)
         return json.loads(reply[-ioctl.size :])
 
     def ask(self, opcode, node, *body, pid=None, user=0):

@@ -2,9 +2,11 @@
 
 FUSE-15  After a failure, no request succeeds that uses a file that was open for writing or had a lock, or that comes
          from a process that had such a file, or from any of its descendants. The same holds for a process whose change
-         was not durable, or for its nearest living ancestor in its session, and for its children since then.
+         was not durable, or for its nearest living ancestor in its session, and for its children since then,
+         until an operator names that process.
 """
 
+import errno
 import os
 import signal
 import time
@@ -49,7 +51,7 @@ class Barred:
     def __init__(self, ledger: Ledger, *, kills: bool) -> None:
         self._ledger: Final = ledger
         self._kills: Final = kills
-        self._verdicts: Final[dict[int, bool]] = {}  # These are by thread.
+        self._free: Final[set[int]] = set()  # These threads were not barred when they were examined.
         self._examined = 0.0
 
     @property
@@ -122,7 +124,23 @@ class Barred:
         known = self._ledger.barred.get(process.pid)
         if known is None or known[0] != process.start or known[1] > since:
             self._ledger.barred.put(process.pid, process.start, since)
-            self._verdicts.clear()
+            self._free.clear()
+
+    def lift(self, pid: int) -> None:
+        """Ends the bar of a process that has lost no open file and no lock. The descendants to which it has passed the
+        bar keep it. Raises ESRCH if it is not barred, EBUSY if it has to end, and ECHILD if an ancestor bars it."""
+        processes = all_processes()
+        process, row = processes.get(pid), self._ledger.barred.get(pid)
+        if process is None or row is None or row[0] != process.start:
+            raise OSError(errno.ESRCH, "the process is not barred")
+        if row[1] == ALWAYS:
+            raise OSError(errno.EBUSY, "the process may have lost an open file or a lock")
+        if self._inherited(process) is not None:
+            raise OSError(errno.ECHILD, "an ancestor of the process is barred")
+        children = [each.pid for each in processes.values() if each.parent == pid and each.start >= row[1]]
+        for descendant in with_descendants(children, processes, _is_exempt):
+            self._record(descendant, row[1])
+        self._ledger.barred.remove(pid)
 
     def bar_holder(self, thread: int) -> None:
         """Bars the process of a thread that uses a dead file, if the search has missed it."""
@@ -148,27 +166,36 @@ class Barred:
     def _is_barred(self, thread: int) -> bool:
         if (now := time.monotonic()) > self._examined + REMEMBERED_S:
             self._examined = now
-            self._verdicts.clear()
-        if thread not in self._verdicts:
+            self._free.clear()
+        if thread not in self._free:
             process = process_of(thread) if self._ledger.barred.at else None
-            self._verdicts[thread] = process is not None and self._examine(process)
-        return self._verdicts[thread]
+            if process is not None and self._examine(process):
+                return True
+            self._free.add(thread)
+        return False
 
     def _examine(self, process: Process) -> bool:
         """Returns whether a process is barred. If it descends from a barred one, it is barred now."""
-        ancestor: Process | None = process
-        child = None
-        for _ in range(ANCESTORS_MAX):
-            if ancestor is None or _is_exempt(ancestor):
+        if _is_exempt(process):
+            return False
+        known = self._ledger.barred.get(process.pid)
+        if known is not None and known[0] == process.start:
+            return True
+        since = self._inherited(process)
+        if since is not None:
+            self._record(process, since)
+            if self._kills:
+                _signal([process], signal.SIGKILL)
+        return since is not None
+
+    def _inherited(self, process: Process) -> int | None:
+        """Returns the tick of the bar that an ancestor passes on to a process, if there is one."""
+        for _ in range(ANCESTORS_MAX - 1):
+            parent = read_process(process.parent)
+            if parent is None or _is_exempt(parent):
                 break
-            known = self._ledger.barred.get(ancestor.pid)
-            if known is not None and known[0] == ancestor.start:
-                if child is None:
-                    return True
-                if child.start >= known[1]:
-                    self._record(process, known[1])
-                    if self._kills:
-                        _signal([process], signal.SIGKILL)
-                    return True
-            ancestor, child = read_process(ancestor.parent), ancestor
-        return False
+            known = self._ledger.barred.get(parent.pid)
+            if known is not None and known[0] == parent.start and process.start >= known[1]:
+                return known[1]
+            process = parent
+        return None
