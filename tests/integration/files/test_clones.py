@@ -12,7 +12,6 @@ from pathlib import Path
 import pytest
 
 from corral import sync
-from corral.base.errors import ClusterError
 from corral.fuse.ioctl import cloning
 from tests.integration.commands import command
 from tests.integration.fuse_support import needs_fuse
@@ -120,11 +119,16 @@ def test_a_mark_outlasts_a_restart_of_the_mount(mounted: Mounted) -> None:
 
 
 def test_a_byte_that_the_kernel_has_copied_is_no_clone(mounted: Mounted, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The kernel does that if a mount without the mark takes over before the copy."""
-    monkeypatch.setattr(os, "copy_file_range", lambda source, target, *_: os.sendfile(target, source, 0, 1))
-    with pytest.raises(ClusterError, match="another version has taken the mount over"):
-        cloning.clone(mounted.mount(1) / "template", mounted.mount(1) / "byte")
-    assert not (mounted.mount(1) / "byte").exists()
+    """The kernel sends no request to copy any more if a process without clones has ever refused one."""
+
+    def copy_in_the_kernel(source: int, target: int, length: int, source_offset: int, offset: int) -> int:
+        return os.pwrite(target, os.pread(source, length, source_offset), offset)
+
+    one = mounted.mount(1)
+    (one / "variables").write_bytes(CONTENT[:PAGE])
+    monkeypatch.setattr(os, "copy_file_range", copy_in_the_kernel)
+    assert cloning.clone(one / "variables", one / "variables.clone") == PAGE
+    assert (one / "variables.clone").read_bytes() == CONTENT[:PAGE]
 
 
 def test_the_file_api_clones_a_large_file_and_copies_a_small_one(mounted: Mounted) -> None:

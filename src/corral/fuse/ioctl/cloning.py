@@ -75,10 +75,9 @@ def _clone_open(reader: int, target: Path) -> int:
         raise OSError(errno.EINVAL, "it is not a regular file; `cp -a` clones the files of a directory")
     writer = os.open(target, os.O_WRONLY | os.O_CREAT | os.O_EXCL, found.st_mode & 0o777)
     try:
-        if _mark(writer) is None:
+        if found.st_size and not _clone_whole(reader, writer):  # The kernel sends no request for an empty file.
+            os.ftruncate(writer, 0)
             _clone_in_ranges(reader, writer)
-        elif found.st_size:  # The kernel sends no request for an empty file.
-            _clone_whole(reader, writer)
         os.fsync(writer)
         return os.fstat(writer).st_size
     except BaseException:
@@ -89,34 +88,35 @@ def _clone_open(reader: int, target: Path) -> int:
         os.close(writer)
 
 
-def _mark(writer: int) -> bool | None:
-    """Marks the target, and returns whether it is a clone by now. None: the mount lacks Capability.WHOLE_CLONES."""
+def _mark(writer: int) -> bool:
+    """Marks the target, and returns whether it is a clone by now."""
     try:
         return bool(fcntl.ioctl(writer, MARK))
     except OSError as error:
         if error.errno != errno.ENOTTY:
             raise
-        return None
+        return False
 
 
-def _clone_whole(reader: int, writer: int) -> None:
+def _clone_whole(reader: int, writer: int) -> bool:
+    """Returns False if the mount lacks Capability.WHOLE_CLONES, or if the kernel has not asked it. The copy of one byte
+    also shows each mount whether the kernel sends such requests."""
+    _mark(writer)
     try:
-        os.copy_file_range(reader, writer, 1, 0, 0)
+        count = os.copy_file_range(reader, writer, 1, 0, 0)
     except OSError as error:
         if error.errno == UNSHARED:
             _require_sharing(writer)
         raise
-    if not _mark(writer):
-        raise OSError(errno.EAGAIN, "it was emptied meanwhile, or another version has taken the mount over; repeat")
+    if not count:
+        raise OSError(errno.EAGAIN, "a program has emptied it meanwhile; repeat the command")
+    return _mark(writer)
 
 
 def _clone_in_ranges(reader: int, writer: int) -> None:
-    """Clones on a mount without Capability.WHOLE_CLONES, where the result is right only if the source stays as it is.
-    Each write that follows a `stat` changes the times."""
+    """The result is right only if the source stays as it is. Each write that follows a `stat` changes the times."""
     before, done = os.fstat(reader), 0
     if before.st_size >= CLONE_MIN:
-        os.copy_file_range(reader, writer, 1, 0, 0)  # This shows the mount whether the kernel sends such requests.
-        os.ftruncate(writer, 0)
         _require_sharing(writer)
     while done < before.st_size and (count := os.copy_file_range(reader, writer, before.st_size - done, done, done)):
         done += count
