@@ -10,6 +10,7 @@ import mmap
 import os
 import signal
 import subprocess
+import sys
 from collections.abc import Iterator
 from contextlib import ExitStack
 from functools import partial
@@ -161,7 +162,8 @@ def test_the_plugin_of_proxmox_takes_a_snapshot_on_an_old_mount(cluster: Cluster
     (storage / "images/100").mkdir(parents=True)
     (storage / "images" / disk).write_bytes(content := os.urandom(1 << 20))
     plugin = Path(corral.__file__).parent / "deploy/CorralPlugin.pm"
-    call = ["{}", "15", "volume_snapshot", json.dumps([{"path": str(storage)}, "data", disk, "old"])]
+    settings = json.dumps({"CORRAL": str(Path(sys.executable).with_name("corral"))})
+    call = [settings, "15", "volume_snapshot", json.dumps([{"path": str(storage)}, "data", disk, "old"])]
     subprocess.run(["perl", f"-I{proxmox.PERL}", proxmox.PERL / "call.pl", plugin, *call], check=True, timeout=120)
     assert (storage / f"images/{disk}.snapshots/old.raw").read_bytes() == content
 

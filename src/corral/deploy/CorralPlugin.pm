@@ -26,8 +26,7 @@ our $ANSWER_S = 5;  # A mount that has not answered in this time is offline.
 
 my $OPENERS_S = 30;
 my $COPY_FILE_RANGE = { x86_64 => 326, aarch64 => 285, riscv64 => 285 }->{ (POSIX::uname())[4] };
-my $CLONE_MIN = 1 << 20;  # The mount shares no blocks of a smaller file.
-my ($WHY_NO_CLONES, $MARK) = (0x82006a05, 0x6a07);  # corral/fuse/ioctl/cloning.py explains these ioctls.
+my $MARK = 0x6a07;  # corral/fuse/ioctl/cloning.py explains this ioctl.
 
 # Proxmox refuses a plugin with a newer number than its own, and warns of an older one.
 sub api { return min(PVE::Storage::APIVER(), 15) }
@@ -121,59 +120,33 @@ my sub is_raw {
     return $type eq 'images' && $format eq 'raw';
 }
 
-my sub require_sharing {
-    ioctl($_[0], $WHY_NO_CLONES, my $reason = "\0" x 512)
-        or die $!{ENOTTY} ? "it is not on a mount of corral that has clones; see `corral status`\n" : "$!\n";
-    die "$1\n" if $reason =~ /\A([^\0\s][^\0]*?) *(\0|\z)/;
+# Returns whether the mount has cloned the file in one request. A guest waits meanwhile, so this starts no program.
+my sub clone_by_request {
+    my ($source, $new) = @_;
+    my ($reader, $writer);
+    open($reader, '<', $source) && sysopen($writer, $new, O_WRONLY | O_CREAT | O_EXCL, 0600) or die "$!\n";
+    return 0 if !$COPY_FILE_RANGE || !ioctl($writer, $MARK, 0);
+    syscall($COPY_FILE_RANGE, fileno($reader), 0, fileno($writer), 0, 1, 0) >= 0 || $!{EPROTO} or die "$!\n";
+    return 0 if (ioctl($writer, $MARK, 0) // 0) != 1;
+    return chmod(0640, $writer) && $writer->sync && close($writer) || die "$!\n";
 }
 
-my sub copy_range {
-    my ($reader, $writer, $length) = @_;
-    die "the plugin does not know the system calls of this processor; use qcow2\n" if !$COPY_FILE_RANGE;
-    my $count = syscall($COPY_FILE_RANGE, fileno($reader), 0, fileno($writer), 0, 0 + $length, 0);
-    return $count if $count >= 0;
-    my $error = "$!\n";
-    require_sharing($writer) if $!{EPROTO};
-    die $error;
-}
-
-# Clones on a mount without Capability.WHOLE_CLONES, where the result is right only if the source stays as it is.
-# Proxmox holds the guest meanwhile, so a change comes from another program.
-my sub clone_in_ranges {
-    my ($reader, $writer) = @_;
-    my ($size, $changed) = (Time::HiRes::stat($reader))[7, 10] or die "$!\n";
-    if ($size >= $CLONE_MIN) {
-        copy_range($reader, $writer, 1);  # This shows the mount whether the kernel sends such requests.
-        truncate($writer, 0) && sysseek($reader, 0, 0) && sysseek($writer, 0, 0) or die "$!\n";
-        require_sharing($writer);
-    }
-    my $done = 0;
-    while ($done < $size) { $done += copy_range($reader, $writer, $size - $done) || last }
-    my @now = Time::HiRes::stat($reader) or die "$!\n";
-    die "a program has changed it meanwhile; `corral gfs openers` names that program\n"
-        if $done != $size || $now[7] != $size || $now[10] != $changed;
-}
-
-# Gives an empty file the size and the content that another one has at one moment.
-my sub clone_whole {
-    my ($reader, $writer) = @_;
-    ioctl($writer, $MARK, 0) or return $!{ENOTTY} ? clone_in_ranges($reader, $writer) : die "$!\n";
-    return if -z $reader;
-    copy_range($reader, $writer, 1);
-    my $is_clone = ioctl($writer, $MARK, 0) // ($!{ENOTTY} ? 0 : die "$!\n");
-    die "it was emptied meanwhile, or another version has taken the mount over; repeat\n" if $is_clone != 1;
+# The command also clones on a mount without Capability.WHOLE_CLONES, or names the reason why it cannot.
+my sub clone_by_command {
+    my ($source, $new) = @_;
+    my $errors = '';
+    my %readers = (outfunc => sub { }, errfunc => sub { $errors .= shift() . "\n" });
+    unlink $new;
+    eval { run_command([$CORRAL, qw(gfs clone --), $source, $new], %readers); 1 }
+        or die $errors =~ s/\A.* cannot be cloned to \Q$new\E: //r || $@;
+    return chmod(0640, $new) || die "$!\n";
 }
 
 # Makes the durable clone "$name.new", and returns that path. An error leaves no such file.
 my sub clone_beside {
     my ($source, $name) = @_;
     unlink(my $new = "$name.new");
-    return $new if eval {
-        my ($reader, $writer);
-        open($reader, '<', $source) && sysopen($writer, $new, O_WRONLY | O_CREAT | O_EXCL, 0600) or die "$!\n";
-        clone_whole($reader, $writer);
-        chmod(0640, $writer) && $writer->sync && close($writer) or die "$!\n";
-    };
+    return $new if eval { clone_by_request($source, $new) || clone_by_command($source, $new) };
     my $error = $@;
     unlink $new;
     die "$source cannot be cloned: $error";

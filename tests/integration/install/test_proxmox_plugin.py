@@ -207,8 +207,8 @@ def test_a_snapshot_shares_its_blocks_or_fails(hosts, tmp_path):
     assert shutil.disk_usage(one.images).free > free - SIZE
     (tmp_path / "images/100").mkdir(parents=True)
     (tmp_path / "images" / DISK).write_bytes(b"a" * SIZE)
-    refused = one.attempt("volume_snapshot", {"path": str(tmp_path)}, "data", DISK, "copied")
-    assert "it is not on a mount of corral" in refused.stderr
+    refused = one.attempt("volume_snapshot", {"path": str(tmp_path)}, "data", DISK, "copied", CORRAL=str(CORRAL))
+    assert "is on no filesystem of corral" in refused.stderr
     assert os.listdir(tmp_path / "images/100") == [Path(DISK).name]
 
 

@@ -1,4 +1,4 @@
-"""Both ends of `corral gfs clone` (docs/internals/format/mounts.md). CorralPlugin.pm makes the same calls.
+"""Both ends of `corral gfs clone` (docs/internals/format/mounts.md). CorralPlugin.pm uses MARK too.
 
 Only copy_file_range(2) brings two open files to a mount, and the kernel cuts its length. So the ioctl MARK first marks
 the target, and a copy of one byte then clones the whole source. The kernel copies that byte itself if the mount does
