@@ -152,6 +152,7 @@ def test_an_old_version_brings_no_data_of_the_next_owner(damage: str, other: str
 def test_the_data_behind_a_lost_write_comes_back_or_is_reported(extents: int, is_in_journal: bool) -> None:
     m = Lun()
     number = m.thin("image", b"A", extents)
+    place = "/image" if is_in_journal or extents == 3 else f"/lost+found/#{number}"  # Its count shows an old leaf.
     number = number if extents == 3 else m.leaf("image")
     old = m.block(number)
     m.write("image", b"B" * BLOCK, BLOCK)
@@ -159,7 +160,7 @@ def test_the_data_behind_a_lost_write_comes_back_or_is_reported(extents: int, is
     if not is_in_journal:
         m.forget()
     report, files = m.repaired({number: old})
-    assert (files["/image"] == content, report.unnamed) == (is_in_journal, not is_in_journal), "GFS-145"
+    assert (files[place] == content, report.unnamed) == (is_in_journal, not is_in_journal), "GFS-145"
     assert named(report, "possibly old") == ({"/image"} if is_in_journal else set())
 
 
@@ -212,6 +213,35 @@ def test_a_late_change_of_a_file_does_not_confirm_its_leaves(is_shared: bool) ->
     _, files = m.repaired({leaf: old})
     assert "/image" not in set(files), "GFS-144"
     assert files[other] == b"B" * BLOCK
+
+
+def test_a_block_that_an_old_version_has_freed_and_reserved_again_is_not_trusted() -> None:
+    m = Lun()
+    m.write("image", b"A" * 20 * BLOCK)
+    m.touch("other")
+    m.move_to(1)
+    fill(m, "ballast")
+    m.trim("image", 1, 19)
+    m.write("other", b"B" * 10 * BLOCK)
+    m.sync()
+    m.truncate("other", 0)
+    m.move_to(1)
+    fallocate(m, "image", 1, 10)
+    m.truncate("ballast", 0)
+    m.forget()
+    _, files = m.repaired({(number := m.number("image")): fmt.ZERO_BLOCK})
+    assert [path for path, content in files.items() if b"B" * BLOCK in content] == [f"/lost+found/#{number}"], "GFS-144"
+
+
+def test_all_clones_of_a_block_with_too_many_references_are_named() -> None:
+    m = Lun()
+    m.write("first", b"A" * 32 * BLOCK)
+    share(m, "first", "second")
+    m.remount()
+    old = m.block(number := m.number("second"))
+    m.write("second", b"B" * 16 * BLOCK)
+    m.forget()
+    assert named(m.repaired({number: old})[0], "possibly old") == {"/first", "/second"}
 
 
 def test_an_old_leaf_with_a_higher_generation_changes_no_sound_file() -> None:

@@ -297,7 +297,6 @@ class Adoption:
                 inode = await survey.reader.inode(number)
                 await walk.enter(inode, self._admission.has)
             except BlockDamaged as error:
-                survey.incomplete.add(number)
                 survey.findings.add_unnamed("inode", number, f"inode {number} has no name, and cannot be read: {error}")
                 self._admission.add(number, FREE)
                 self._reported.add(number)
@@ -394,8 +393,6 @@ class Adoption:
         if missing.is_found and (is_removed or not survey.is_unclaimed(entry.number)):
             return
         self._reported.add(entry.number)
-        if entry.type != DIRECTORY:
-            survey.incomplete.add(entry.number)
         what = "directory" if entry.type == DIRECTORY else "file"
         message = f"this {what} is lost{', or had been removed' * is_removed}: {missing.error}"
         survey.findings.add("inode", entry.number, message, missing.directory, entry.name)
@@ -417,5 +414,4 @@ class Adoption:
             if await self._restore(entry, 0, error):
                 self.orphans.extend(entry.pack())
             elif groups.trusts(number) and number not in survey.system_places:
-                survey.incomplete.add(number)
                 survey.findings.add_unnamed("inode", number, f"inode {number} is lost, and so is its name")

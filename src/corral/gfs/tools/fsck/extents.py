@@ -156,7 +156,8 @@ class FoundExtents:
             if not leaf.is_free and leaf.formal in (0, formal) and not overlaps(*leaf.span, spans):
                 insort(spans, leaf.span)
                 kept = (await self._take(number, leaf, family))[0]
-                self._survey.guess(number, [] if leaf.is_current else kept)
+                if not leaf.is_current:
+                    self._survey.guess(number, kept)
                 extents += kept
         return extents
 

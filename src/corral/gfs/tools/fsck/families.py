@@ -14,7 +14,7 @@ from corral.gfs.disk.family import Family
 from corral.gfs.disk.format import FREE, BlockDamaged
 from corral.gfs.locking.glock import FAMILY, Glock
 from corral.gfs.tools.fsck.build import Builder
-from corral.gfs.tools.fsck.claims import Range, divide
+from corral.gfs.tools.fsck.claims import Range, divide, merged
 from corral.gfs.tools.fsck.parts import Tree, range_of
 from corral.gfs.tools.fsck.space import Space
 from corral.gfs.tools.fsck.survey import Survey
@@ -111,9 +111,18 @@ class Families:
         runs = [(first, first + count) for first, _, count in stored.runs]
         return not all(piece[2] for each in extents if each[1] & SHARE for piece in divide(*range_of(each), runs))
 
-    def confirms(self, number: int) -> bool:
-        """Returns whether the reference counts on the disk match the extents of this file and of its clones."""
-        return any(self._compare(files) is None for files in self._files if number in files)
+    def uncounted(self) -> list[Range]:
+        """Returns the blocks that more files share than their sound family has counted."""
+        found: list[Range] = []
+        for files in self._files:
+            stored = self._stored.get(self._survey.members[files[0]].family)
+            if stored is not None and stored.damage is None:
+                borders = self._borders(files)
+                for first, references, count in stored.runs:
+                    borders[first] -= references
+                    borders[first + count] += references
+                found += [(first, first + count) for first, excess, count in _runs(borders) if excess > 0]
+        return merged(found)
 
     async def settle(self, builder: Builder, space: Space) -> None:
         survey = self._survey

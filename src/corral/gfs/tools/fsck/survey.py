@@ -84,8 +84,7 @@ class Survey:
         self.directories: Final[dict[int, dict[bytes, Name]]] = {}
         self.files: Final[dict[int, list[Extent]]] = {}
         self.replaced: Final[set[int]] = set()  # New trees replace these found nodes, so to free them is no loss.
-        self.incomplete: Final[set[int]] = set()  # These files may own blocks that they have not claimed.
-        self.guessed: Final[dict[int, list[Extent]]] = {}  # These extents of each file may be outdated.
+        self.guessed: Final[set[int]] = set()  # These files have written extents that may be outdated.
         self.doubts: Final[dict[int, str]] = {}  # Each of these files may have the data of another, for this reason.
         self._of_family: Final[dict[tuple[int, int], list[Range]]] = {}
 
@@ -113,9 +112,9 @@ class Survey:
         return self._of_family[family]
 
     def guess(self, number: int, extents: list[Extent]) -> None:
-        """Notes that these extents of a file may be outdated, and that it may lack others (evidence/owners.py)."""
-        self.incomplete.add(number)
-        self.guessed.setdefault(number, []).extend(extent for extent in extents if not extent[1] & MARK)
+        """Notes that these extents of a file may be outdated (evidence/owners.py)."""
+        if any(not extent[1] & MARK for extent in extents):
+            self.guessed.add(number)
 
     def allow(self, feature: int, use: str) -> None:
         """Sets a feature bit if it is missing, as it may be in an old copy of the superblock (GFS-42)."""

@@ -38,7 +38,7 @@ class LostWrites:
         self._placed: Final = placed
         self._missing: Final = {each.entry.number: each.entry.formal for each in survey.missing}
         self._seems_clean: Final = groups.agree()
-        self._unproven: Final[dict[int, list[Extent]]] = {}  # A later commit may have freed these gained extents.
+        self._unproven: Final[set[int]] = set()  # A later commit may have freed blocks that these files gain.
         self.newer: Final[dict[int, dict[int, bytes]]] = {}
 
     async def search(self) -> None:
@@ -51,8 +51,7 @@ class LostWrites:
 
     async def report(self, survey: Survey) -> None:
         """Adds a finding for each file to `survey`, whose walk has seen the images in `newer`."""
-        for number, extents in self._unproven.items():
-            survey.guessed.setdefault(number, []).extend(extents)
+        survey.guessed.update(self._unproven)
         for number, images in self.newer.items():
             result = "it is taken from a journal, and later ones may be lost" if images else "its last changes are lost"
             survey.findings.add("possibly old", number, f"the disk has lost a write of its metadata; {result}", number)
@@ -96,7 +95,7 @@ class LostWrites:
                 if used := {at: attempt[at] for at in (number, *new.meta) if at in attempt}:
                     self.newer[number] = used
                 if gain and not unproven.isdisjoint(used):
-                    self._unproven[number] = gain
+                    self._unproven.add(number)
                 return
 
     async def _newer_nodes(self, number: int, dinode: bytes) -> list[Image]:

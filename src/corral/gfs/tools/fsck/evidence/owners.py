@@ -55,9 +55,9 @@ class Owners:
     async def examine(self) -> None:
         await self._report_ownerless()
         await self._judge_disputes()
-        for number, extents in sorted(self._survey.guessed.items()):
-            if extents and not self._are_own(number, extents):
-                self._survey.doubts.setdefault(number, "its extents may be outdated, and nothing confirms them")
+        # Even a block that is in use and has no other owner may have been freed, rewritten and reserved again.
+        for number in sorted(self._survey.guessed):
+            self._survey.doubts.setdefault(number, "its extents may be outdated, and nothing confirms them")
 
     async def _report_ownerless(self) -> None:
         groups, findings = self._groups, self._survey.findings
@@ -79,15 +79,6 @@ class Owners:
             message = f"the files have {abs(lacking)} blocks {'less' if lacking > 0 else 'more'} than the totals record"
             findings.add_unnamed("no owner", 0, f"{message}; a file may lack its last changes")
 
-    def _are_own(self, number: int, extents: list[Extent]) -> bool:
-        """Returns whether extents from an old version of a file still belong to it: their bitmaps are reliable, and no
-        other file is known to have lost extents, which could have had the same blocks."""
-        survey, groups = self._survey, self._groups
-        places = {survey.claims.index_of(range_of(extent)[0]) for extent in extents}
-        if survey.incomplete - {number} or not all(map(groups.is_confirmed, places & groups.doubted)):
-            return False
-        return not any(extent[1] & SHARE for extent in extents) or self._families.confirms(number)
-
     async def _judge_disputes(self) -> None:
         """Judges the files with blocks that are recorded as free, or that have a second owner."""
         survey, groups = self._survey, self._groups
@@ -98,17 +89,21 @@ class Owners:
             for index in groups.differing():
                 (unclear if index in groups.outdated else freed).extend(await groups.unrecorded(index))
         contested = merged(survey.claims.contested + self._families.contested)
-        if not (freed or unclear or contested):
+        uncounted = self._families.uncounted()
+        if not (disputed := merged(freed + unclear + contested + uncounted)):
             return
         files: list[_Claimant] = []
         metadata = [(at, at + 1) for at in survey.reserved]
-        async for parts, extents in claimants(survey, merged(freed + unclear + contested)):
+        async for parts, extents in claimants(survey, disputed):
             number = parts.inode.number
             metadata += [(at, at + 1) for at in (number, *parts.meta) if overlaps(at, at + 1, contested)]
             if part := _bytes_in(extents, freed):
                 survey.doubts.setdefault(number, f"{part} lie in blocks that are recorded as free")
             elif part := _bytes_in(extents, unclear):
                 message = f"{part} lie in blocks that are recorded as free; if that is right, they may be foreign data"
+                survey.findings.add("possibly old", number, message, number)
+            elif part := _bytes_in(extents, uncounted):
+                message = f"{part} lie in blocks that too many clones share; one of them may have data of another there"
                 survey.findings.add("possibly old", number, message, number)
             if extents := [extent for extent in extents if overlaps(*range_of(extent), contested)]:
                 files.append(self._claimant(parts, extents, freed))
@@ -121,7 +116,7 @@ class Owners:
         survey, inode = self._survey, parts.inode
         is_suspect = (
             inode.number in survey.doubts
-            or bool(survey.guessed.get(inode.number))
+            or inode.number in survey.guessed
             or any(overlaps(*range_of(extent), freed) for extent in parts.tree.items)
             or self._families.lacks(parts.family, extents)
         )
