@@ -32,7 +32,7 @@ RELEASED: Final = Setup("released", Shape(3, "single", ("plain",)), agent="manua
 CHANGING: Final = Setup("changing", Shape(3, "queue", ("plain",)))
 PROXMOX: Final = Setup("proxmox", Shape(3, "queue", ("plain", "plain")), proxmox=True)
 GUESTS: Final = Setup("guests", Shape(3, "queue", ("plain",), memory_mib=1024), libvirt=True)
-# This small rig plays one story of each of these two.
+# Continuous integration plays one story of each of these two on a single small rig.
 PLATFORMS: Final = Setup("platforms", Shape(2, "queue", ("plain",), memory_mib=1024), proxmox=True, libvirt=True)
 BY_PIP: Final = Setup("by-pip", Shape(2, "single", ("plain",)), installed=False)
 DEAD_LUN: Final = Setup(

@@ -22,6 +22,7 @@ CHOSEN = {
         "three/keys-lost/fence",
     ),
     "second": ("two/rebooted", "two/grow", "two/cuts", "two/frozen-30/alone", "two/last-alone"),
+    "third": ("platforms/health", "platforms/host-lost"),
 }
 LAST = {SCENARIOS[name].setup: name for names in CHOSEN.values() for name in names}
 
