@@ -263,6 +263,20 @@ def test_the_loss_of_another_group_does_not_excuse_freed_blocks() -> None:
     assert "/image" in named(report, "doubtful"), "GFS-144"
 
 
+def test_a_found_file_brings_its_outdated_group_into_the_search() -> None:
+    """The loss of another group explains the totals, so only the found file shows the lost write of the bitmap."""
+    m = Lun()
+    m.touch("old")
+    m.remount()
+    first, *_, last = (each.number for each in m.volume.rgrps)
+    bitmap = m.block(first)
+    m.write("old", b"A" * 2 * BLOCK)
+    m.write("new", b"B")
+    m.forget()
+    _, files = m.repaired({first: bitmap, last: fmt.ZERO_BLOCK, m.volume.superblock.root: fmt.ZERO_BLOCK})
+    assert b"B" in files.values(), "GFS-106"
+
+
 def test_an_image_from_before_a_repair_is_not_taken_for_the_last_one() -> None:
     """A repair writes no journal. The first one moves the extents to a new leaf."""
     m = Lun()

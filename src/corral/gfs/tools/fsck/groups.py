@@ -169,12 +169,13 @@ class Groups:
     async def judge(self, logged: dict[int, int]) -> None:
         """Decides which bitmaps can be trusted. `logged` has the highest generation of each header in the journals."""
         self.outdated.update(i for i, own in self._generations.items() if logged.get(self._entries[i][0], 0) > own)
-        self.doubted.update(self.damaged, self.outdated)
-        for index in self.differing():
-            if await self.unrecorded(index):
-                self.doubted.add(index)
+        self.doubted.update(self.damaged, self.outdated, await self.contradicted())
         if not self._fit_totals():
             self.doubted.update(range(len(self._entries)))
+
+    async def contradicted(self) -> list[int]:
+        """Returns the trusted groups in which a file has a block that is recorded as free."""
+        return [index for index in self.differing() if index not in self.doubted and await self.unrecorded(index)]
 
     def _fit_totals(self) -> bool:
         """Returns whether errors in the `doubted` groups alone can explain why the bitmaps differ from the totals."""

@@ -74,6 +74,7 @@ class Repair:
         self.rings: dict[int, list[tuple[int, int, int]]] = {}
         self.rings_found: dict[int, Ring] = {}  # These are the journals before the repair.
         self.is_overwritten = False
+        self._contradicted: Final[set[int]] = set()  # Only files that a search has found contradict these groups.
 
     def _survey(self, overlay: Overlay, pending: dict[int, bytes], prefix: str) -> Survey:
         means = self._means
@@ -151,6 +152,7 @@ class Repair:
         if not groups.agree() or survey.superblock.is_damaged:
             await history.load(survey.progress)
             newest = [history.images(fmt.RGRP, number)[0] for number in history.owners(fmt.RGRP)]
+            groups.doubted.update(self._contradicted if is_first else ())
             await groups.judge({image.number: image.generation for image in newest if image.is_committed})
         return _Walked(survey, system, groups, walk, settlement)
 
@@ -164,9 +166,7 @@ class Repair:
         )
         await lost.search()
         if any(lost.newer.values()):
-            self.findings.keep(count)
-            for number in set(self.repaired.numbers()) - journals.closings.keys():
-                self.repaired.forget(number)
+            self._begin_again(journals, count)
             for images in lost.newer.values():
                 for number, image in images.items():
                     self.repaired.put(number, image)
@@ -174,23 +174,41 @@ class Repair:
         await lost.report(walked.survey)
         return walked
 
-    async def _pass(self, journals: Journals, before: int, prefix: str, *, is_first: bool) -> None:
-        history = History(
-            Device(self._means.world, self.replayed if is_first else self.repaired), self.superblock, journals
-        )
-        if is_first:
-            walked = await self._first_walk(journals, history)
-        else:
-            walked = await self._walk(journals, history, prefix, is_first=False)
+    def _begin_again(self, journals: Journals, findings: int) -> None:
+        """Forgets all that the first pass has done after the replay, which had this number of findings."""
+        self.findings.keep(findings)
+        for number in set(self.repaired.numbers()) - journals.closings.keys():
+            self.repaired.forget(number)
+
+    async def _adopt(self, walked: _Walked, history: History) -> bytearray:
+        """Searches for the files that the walk has missed. Returns the entries of those without a name."""
         survey, system, groups, walk, settlement = walked
-        orphans = bytearray()
-        if groups.may_hide_files():
-            found = await scan(survey, groups, self._is_empty)
-            root_formal = await system.planned_root() if any(not each.directory for each in survey.missing) else 0
-            adoption = Adoption(survey, groups, walk, history, found, root_formal)
-            await adoption.run()
-            await settlement.quotas.take_found(found.quotas)
-            orphans = adoption.orphans
+        if not groups.may_hide_files():
+            return bytearray()
+        found = await scan(survey, groups, self._is_empty)
+        root_formal = await system.planned_root() if any(not each.directory for each in survey.missing) else 0
+        adoption = Adoption(survey, groups, walk, history, found, root_formal)
+        await adoption.run()
+        await settlement.quotas.take_found(found.quotas)
+        return adoption.orphans
+
+    async def _find_files(self, journals: Journals, prefix: str, *, is_first: bool) -> tuple[_Walked, bytearray]:
+        """A found file can show that a bitmap is outdated. That group may hide more files, so the search repeats."""
+        count, overlay = self.findings.count, self.replayed if is_first else self.repaired
+        history = History(Device(self._means.world, overlay), self.superblock, journals)
+        if not is_first:
+            walked = await self._walk(journals, history, prefix, is_first=False)
+            return walked, await self._adopt(walked, history)
+        while True:
+            walked = await self._first_walk(journals, history)
+            orphans = await self._adopt(walked, history)
+            if self._contradicted.issuperset(contradicted := await walked.groups.contradicted()):
+                return walked, orphans
+            self._contradicted.update(contradicted)
+            self._begin_again(journals, count)
+
+    async def _pass(self, journals: Journals, before: int, prefix: str, *, is_first: bool) -> None:
+        (survey, system, groups, _, settlement), orphans = await self._find_files(journals, prefix, is_first=is_first)
         located = self.superblock
         settled = await settlement.run(journals, orphans, Device(self._means.world, self._disk), before)
         await settle_superblock(survey, located)
