@@ -15,6 +15,7 @@ GFS-145  A file that differs from its model is named, or the report says that fi
 import sys
 import time
 import traceback
+from contextlib import suppress
 from errno import ENODATA
 from io import BytesIO
 from random import Random, SystemRandom
@@ -320,6 +321,22 @@ def use(m: Mounted) -> dict[str, tuple[int, bytes | None]]:
     return found
 
 
+def repair_again(m: Mounted, rng: Random, found: dict[str, tuple[int, bytes | None]]) -> None:
+    """A repaired filesystem has journals from before its repair. Its images are written, and lose a block again."""
+    for _ in range(2):
+        m.mount()
+        with suppress(OSError):  # The disk is full, and not every file can be written.
+            m.truncate("new", 0)
+            for path, (_, content) in found.items():
+                if len(content or b"") > 100 * BLOCK:
+                    m.write(path[1:], bytes(BLOCK), rng.randrange(len(content) // BLOCK) * BLOCK)
+        m.unmount_clean()
+        blocks = metadata_by_kind(m.disk.content)
+        m.ruin(rng.choice(blocks.get(rng.choice([fmt.EXTENT_NODE, fmt.DINODE])) or blocks[fmt.DINODE]))
+        assert m.check(repair=True).repaired, "GFS-100"
+        assert m.check().findings == [], "GFS-100"
+
+
 def hunt(old: Aged, seed: int) -> None:
     rng = Random(seed)
     wreck = Wreck(old, rng)
@@ -347,6 +364,8 @@ def hunt(old: Aged, seed: int) -> None:
             if not is_mutated and not (old.has_crashed and old.journals & wreck.damaged.keys()):
                 for checker in (judge_owners, judge_report, judge):
                     checker(wreck, found, report)
+                if seed % 10 == 5:
+                    repair_again(m, rng, found)
     except Exception as error:
         error.add_note(
             f"damage {seed}: {dict(sorted(wreck.damaged.items(), key=lambda each: each[1] == 'zeros')[:12])}"

@@ -288,6 +288,21 @@ def test_an_image_from_before_a_repair_is_not_taken_for_the_last_one() -> None:
     assert files["/image"].count(b"A") == fmt.NODE_ITEMS * BLOCK
 
 
+def test_a_leaf_that_a_repair_has_built_is_not_taken_for_a_lost_write() -> None:
+    """The second repair puts it into the block of the first leaf, of which the journal has an image."""
+    m = Lun()
+    m.thin("image", b"A", 162)
+    m.truncate("image", 340 * BLOCK)
+    fallocate(m, "image", 324, 1)
+    m.remount()
+    m.repaired({(first := m.leaf("image")): fmt.ZERO_BLOCK})
+    m.write("image", b"B" * BLOCK, 324 * BLOCK)
+    m.sync()
+    m.repaired({m.leaf("image"): fmt.ZERO_BLOCK})
+    assert m.leaf("image") == first
+    assert m.repaired({})[0].findings == [], "GFS-100"
+
+
 def test_the_journal_of_an_earlier_filesystem_restores_no_file() -> None:
     """Versions up to 0.2.0 write no fsid, and mkfs does not erase the journals."""
     m, numbers = Lun(), set()

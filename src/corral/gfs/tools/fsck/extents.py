@@ -21,7 +21,7 @@ from corral.gfs.tools.fsck.parts import Gap, Parts, items_of, range_of
 from corral.gfs.tools.fsck.scan import Found
 from corral.gfs.tools.fsck.survey import Survey
 
-UNMARKED: Final = "it is rebuilt from extent nodes that do not identify their file, as those of earlier versions"
+UNMARKED: Final = "it is rebuilt from extent nodes that do not identify their file, such as those of earlier versions"
 
 
 class Candidate(NamedTuple):

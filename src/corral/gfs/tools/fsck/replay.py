@@ -37,7 +37,8 @@ async def sound_blocks(device: Device, ring: Ring, position: int, length: int) -
 async def closing_header(device: Device, ring: Ring, slot: int, uuid: bytes) -> bytes:
     """Returns a header that makes a journal empty when it is written to the start of its ring."""
     headers = await read_headers(device, ring, slot, uuid)
-    sequence = min(headers[0].sequence + 1, (1 << 64) - 1) if headers else 2  # 1 would deny earlier commits.
+    # The sequence number 1 would mean that the journal has had no earlier commit (evidence/history.py).
+    sequence = min(headers[0].sequence + 1, (1 << 64) - 1) if headers else 2
     return clean_header(ring, slot, uuid, 0, sequence, device.world.wall_ns())
 
 

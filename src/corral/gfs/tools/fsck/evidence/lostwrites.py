@@ -9,7 +9,7 @@ from contextlib import suppress
 from typing import Final, final
 
 from corral.gfs.disk import format as fmt
-from corral.gfs.disk.extentnode import MARK, SHARE, Extent, may_belong
+from corral.gfs.disk.extentnode import MARK, SHARE, may_belong
 from corral.gfs.disk.format import BlockDamaged
 from corral.gfs.tools.fsck.blocks import changed_at, formal_of, generation_of, stamp_of
 from corral.gfs.tools.fsck.claims import divide, merged
@@ -76,8 +76,8 @@ class LostWrites:
             return
         if blocks and not self._seems_clean:
             self.newer[number] = {}
-        since = history.complete_since(dinode)
-        unproven = {each.number for each in nodes if each.version < since and not history.is_last(each)}
+        since = history.complete_since(dinode)  # A gap may be a repair, which builds nodes without a commit.
+        unproven = {each.number for each in nodes if each.version < since}
         if blocks and not history.is_last(image):
             unproven.add(number)
         await self._choose(number, blocks, {each.number: await history.read(each) for each in nodes}, unproven)
@@ -120,15 +120,15 @@ class LostWrites:
             for at in images:
                 del blocks.pending[at]
 
-    async def _gain(self, old: Parts, new: Parts) -> list[Extent] | None:
-        """Returns the data that only the new version has, or None if a part of it is free or has another owner."""
+    async def _gain(self, old: Parts, new: Parts) -> int | None:
+        """Returns the number of data blocks that only the new version has, or None if one is free or has an owner."""
         had = merged([*map(range_of, old.tree.items), *((at, at + 1) for at in old.meta)])
-        gain: list[Extent] = []
+        gain = 0
         for extent in sorted(new.tree.items, key=range_of):
             for first, end, is_old in divide(*range_of(extent), had):
                 if not is_old:
                     piece = 0, first | extent[1] & SHARE, end - first
                     if self._survey.taken(piece, new.family) or await self._groups.free_in(first, end):
                         return None
-                    gain.append(piece)
+                    gain += end - first
         return gain
