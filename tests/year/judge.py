@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from tests.year.history import ABSENT, LIMIT, TORN, Event
 
-FAILED_SYNC = re.compile("error syncing '(.*)': Input/output error")
+FAILED_SYNC = re.compile("error (?:syncing|opening) '(.*)': Input/output error")
 
 
 class Write(NamedTuple):

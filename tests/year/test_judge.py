@@ -116,8 +116,9 @@ def test_a_planted_error_without_a_failure_is_noticed():
     assert story(failed, ("site", "hurt", "node1-dlm"), ("site", "hurt", "node11")) == ["YEAR-5"]
 
 
-def test_a_planted_second_report_of_a_loss_is_noticed():
-    hurt, error = ("site", "hurt", "node1"), "error syncing '/mnt/file': Input/output error"
+@pytest.mark.parametrize("call", ["syncing", "opening"])
+def test_a_planted_second_report_of_a_loss_is_noticed(call):
+    hurt, error = ("site", "hurt", "node1"), f"error {call} '/mnt/file': Input/output error"
     first, second = (("site", "failed", f"node1-files-{since}", error, since) for since in (1.5, 2.5))
     assert [story(hurt, first), story(first), story(hurt, first, second)] == [[], ["YEAR-5"], ["YEAR-5"]]
 

@@ -363,7 +363,14 @@ def _damage(snapshot: Snapshot) -> Failed:
     """One check for each filesystem, on the node that waits for a journal, or has met the most damaged blocks."""
     mounts = [(node, mount) for node, state in snapshot.known.items() for mount in _condition(state).mounts]
     mounts = [(node, mount) for node, mount in mounts if mount.knows_damage]
-    mounts.sort(key=lambda each: (bool(each[1].damaged_journal), each[1].damaged_blocks, each[0] == snapshot.asked))
+    mounts.sort(
+        key=lambda each: (
+            each[1].overwritten,
+            bool(each[1].damaged_journal),
+            each[1].damaged_blocks,
+            each[0] == snapshot.asked,
+        )
+    )
     for node, mount in {mount.filesystem: (node, mount) for node, mount in mounts}.values():
         yield CheckCode.FILESYSTEM_DAMAGED, node, Damage(mount)
 

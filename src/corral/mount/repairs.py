@@ -241,7 +241,7 @@ def check(
 
 def _state(path: Path, undo: UndoPath) -> str:
     if undo.path is None:
-        return f"{path} is as it was"
+        return f"{path} is as it was before this command"
     command = shell_words(["corral", "gfs", "undo-repair", str(path), str(undo.path)])
     return f"{path} needs the same command again before a mount, or: {command}"
 

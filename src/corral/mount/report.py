@@ -132,6 +132,9 @@ class MountReporter:
     async def _read(self) -> None:
         if self.lun is not None:
             await self.lun.read_paths()
+        if self.is_overwritten is not None and not self._overwritten:  # The rest may wait for a damaged journal.
+            with suppress(OSError, ClusterError):
+                self._overwritten = await self.is_overwritten()
         with suppress(OSError, ClusterError, BlockDamaged):
             self._usage = await self._filesystem.statfs()
             self._spare_bytes = await self._spare()
@@ -141,9 +144,6 @@ class MountReporter:
             if self._world.now() >= self._quota_stale_at and isinstance(self._filesystem, Limiting):
                 self._quota = await _fullest_quota(self._filesystem)
                 self._quota_stale_at = self._world.now() + (QUOTA_FRESH_NS if self._quota else 0)
-        if self.is_overwritten is not None and not self._overwritten:
-            with suppress(OSError, ClusterError):
-                self._overwritten = await self.is_overwritten()
         self._stale_at = self._world.now() + FRESH_NS
 
     def _report(self) -> MountReport:

@@ -22,8 +22,8 @@ COMMAND: Final = 2 << 30 | SIZE << 16 | ord("j") << 8 | 5  # _IOR('j', 5, char[5
 MARK: Final = ord("j") << 8 | 7  # _IO('j', 7)
 UNSHARED: Final = errno.EPROTO  # It stands for EOPNOTSUPP, after which the kernel would copy. COMMAND has the reason.
 CHANGED: Final = (
-    f"a program has changed it meanwhile, and {Capability.WHOLE_CLONES.lacking} serves this mount; pause the program "
-    "that `corral gfs openers` names, or finish the upgrade with `corral node restart`"
+    "a program has changed it meanwhile, and this mount cannot clone it at one moment; pause the program that `corral "
+    f"gfs openers` names. If {Capability.WHOLE_CLONES.lacking} serves the mount, run `corral node restart`"
 )
 OLDER: Final = (
     f"{Capability.CLONES.lacking} has mounted the filesystem on this node; unmount it, mount it again, then repeat"
