@@ -179,6 +179,20 @@ def test_a_lost_write_that_only_a_journal_shows_comes_back(extents: int) -> None
     assert named(report, "possibly old") == {"/image"}
 
 
+def test_a_commit_of_which_all_writes_are_lost_comes_back() -> None:
+    """The dinodes, the bitmap and the totals on the disk agree with each other."""
+    m = Lun()
+    m.thin("image", b"A", 3)
+    kinds = wrecks.metadata_by_kind(m.disk.content)
+    old = {number: m.block(number) for number in kinds[fmt.DINODE] + kinds[fmt.RGRP]}
+    m.write("image", b"B" * BLOCK, BLOCK)
+    m.write("new", b"C")
+    content = m.read("image")
+    _, files = m.repaired(old)
+    assert files == {"/log": b"", "/image": content, "/new": b"C"}, "GFS-145"
+    m.unmount_clean()
+
+
 def pass_block_on(m: Lun, *, is_shared: bool = False) -> tuple[int, bytes]:
     """On the second node, the first block of "image" goes to "other", and "image" gets a new one. Returns the leaf of
     "image", and its content before that."""

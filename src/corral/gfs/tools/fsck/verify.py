@@ -18,7 +18,7 @@ from corral.gfs.tools.fsck.adopt import Adoption, enter_unlinked
 from corral.gfs.tools.fsck.blocks import Blocks
 from corral.gfs.tools.fsck.claims import Range
 from corral.gfs.tools.fsck.evidence.history import History
-from corral.gfs.tools.fsck.evidence.lostwrites import LostWrites
+from corral.gfs.tools.fsck.evidence.lostwrites import LostWrites, give_up_images
 from corral.gfs.tools.fsck.findings import Findings, Progress, Report, Scratch
 from corral.gfs.tools.fsck.groups import Groups
 from corral.gfs.tools.fsck.locate import IsEmpty
@@ -149,8 +149,9 @@ class Repair:
         await enter_unlinked(survey, groups, walk)
         await settlement.read()
         survey.next_formal = formals.first_unused(survey, system)
-        if not groups.agree() or survey.superblock.is_damaged:
-            await history.load(survey.progress)
+        seems_clean = groups.agree() and not survey.superblock.is_damaged
+        if is_first or not seems_clean:  # A disk that has lost all writes of a commit seems clean.
+            await history.load(survey.progress, only_runs=seems_clean)
             newest = [history.images(fmt.RGRP, number)[0] for number in history.owners(fmt.RGRP)]
             groups.doubted.update(self._contradicted if is_first else ())
             await groups.judge({image.number: image.generation for image in newest if image.is_committed})
@@ -160,7 +161,6 @@ class Repair:
         """Walks the filesystem, and does so again if the journals have writes that the disk has lost."""
         count = self.findings.count
         walked = await self._walk(journals, history, "", is_first=True)
-        await history.load(walked.survey.progress, only_runs=True)  # After damage, the walk has read all images.
         lost = LostWrites(
             walked.survey, walked.groups, history, self._survey(self.replayed, dict(journals.pending), "")
         )
@@ -203,6 +203,7 @@ class Repair:
             walked = await self._first_walk(journals, history)
             orphans = await self._adopt(walked, history)
             if self._contradicted.issuperset(contradicted := await walked.groups.contradicted()):
+                await give_up_images(walked.survey, history)
                 return walked, orphans
             self._contradicted.update(contradicted)
             self._begin_again(journals, count)

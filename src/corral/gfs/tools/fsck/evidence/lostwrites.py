@@ -18,11 +18,34 @@ from corral.gfs.tools.fsck.groups import Groups
 from corral.gfs.tools.fsck.parts import Parts, range_of
 from corral.gfs.tools.fsck.survey import Survey
 
+LOST_WRITE: Final = "the disk has lost a write of its metadata"
+
 
 def _footprint(parts: Parts) -> object:
     """Returns the facts about a file that bitmaps, families and directories record too."""
     data = merged([(physical & ~MARK, (physical & ~MARK) + count) for _, physical, count in parts.tree.items])
     return data, sorted(parts.meta), parts.family, parts.inode.nlink, parts.names
+
+
+async def _is_newer(history: History, image: Image, dinode: bytes) -> bool:
+    """A dinode that a repair has rebuilt has a low generation, but a later time."""
+    if not image.is_committed or (image.formal == formal_of(dinode) and image.generation <= generation_of(dinode)):
+        return False
+    return changed_at(await history.read(image)) >= changed_at(dinode)
+
+
+async def give_up_images(survey: Survey, history: History) -> None:
+    """Reports each file with a newer image that the repair could not use. Its dinode gets a higher generation than that
+    image, or the next check would find the same lost write."""
+    for number in history.owners(fmt.DINODE):
+        if survey.is_entered(number) and number not in survey.system_places and number not in survey.reserved:
+            with suppress(BlockDamaged):
+                dinode = await survey.blocks.read(number, fmt.DINODE)
+                image = history.newest(fmt.DINODE, number, formal_of(bytes(dinode))).get(number)
+                if image is not None and await _is_newer(history, image, bytes(dinode)):
+                    survey.findings.add("possibly old", number, f"{LOST_WRITE}; its last changes are lost", number)
+                    generation = (image.generation + 1) % (1 << 63)
+                    survey.blocks.put(number, fmt.seal(dinode, fmt.DINODE, number, generation, survey.blocks.fsid))
 
 
 @final
@@ -50,12 +73,13 @@ class LostWrites:
                     await self._examine(number)
 
     async def report(self, survey: Survey) -> None:
-        """Adds a finding for each file to `survey`, whose walk has seen the images in `newer`."""
+        """Adds the results to `survey`, whose walk has seen the images in `newer`."""
         survey.guessed.update(self._unproven)
         for number, images in self.newer.items():
-            result = "it is taken from a journal, and later ones may be lost" if images else "its last changes are lost"
-            survey.findings.add("possibly old", number, f"the disk has lost a write of its metadata; {result}", number)
-            if not images and survey.is_entered(number):
+            if images:
+                message = f"{LOST_WRITE}; it is taken from a journal, and later ones may be lost"
+                survey.findings.add("possibly old", number, message, number)
+            elif survey.is_entered(number):
                 survey.guess(number, (await survey.reader.parts(number)).tree.items)
 
     async def _examine(self, number: int) -> None:
@@ -67,14 +91,12 @@ class LostWrites:
         image, blocks = history.newest(fmt.DINODE, number, formal).get(number), {}
         if image is None or not image.is_committed:
             return
-        if formal != formal_of(dinode) or image.generation > generation_of(dinode):
-            block = await history.read(image)
-            if changed_at(block) >= changed_at(dinode):  # A dinode that a repair has rebuilt has a low generation.
-                blocks[number] = dinode = block
+        if await _is_newer(history, image, dinode):
+            blocks[number] = dinode = await history.read(image)
         nodes = await self._newer_nodes(number, dinode) if formal == formal_of(dinode) else []
         if not blocks and not nodes:
             return
-        if blocks and not self._seems_clean:
+        if blocks:
             self.newer[number] = {}
         since = history.complete_since(dinode)  # A gap may be a repair, which builds nodes without a commit.
         unproven = {each.number for each in nodes if each.version < since}
@@ -89,7 +111,8 @@ class LostWrites:
         proven = {at: image for at, image in nodes.items() if at not in unproven}
         for attempt in (dinode | proven, dinode, dinode | nodes):
             new = await self._with(number, attempt)
-            if not new.is_whole or not new.inode.nlink or (self._seems_clean and _footprint(new) != _footprint(old)):
+            is_contradicted = self._seems_clean and not dinode and _footprint(new) != _footprint(old)
+            if not new.is_whole or not new.inode.nlink or is_contradicted:
                 continue
             if (gain := await self._gain(old, new)) is not None:
                 if used := {at: attempt[at] for at in (number, *new.meta) if at in attempt}:
