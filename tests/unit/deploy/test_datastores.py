@@ -158,7 +158,7 @@ def test_selinux_and_an_older_libvirt():
     assert platforms.preparation(host, [VMS], "corral") == "setsebool -P virt_use_fusefs on\n"
     assert platforms.preparation(host, [ISO], "corral") == ""
     other = replace(host, libvirt=replace(host.libvirt, user=64055))
-    assert "107 on a, 64055 on b" in next(platforms.warnings({"a": host, "b": other}))
+    assert "107 on a, 64055 on b" in [*platforms.warnings({"a": host, "b": other})][-1]
 
 
 @pytest.mark.parametrize("path", ["/srv/vms", "/srv/vms.pve"])

@@ -80,9 +80,9 @@ def problems(platform: Platform, datastore: DatastoreConfig) -> Iterator[str]:
 def warnings(platforms: Mapping[str, Platform]) -> Iterator[str]:
     """Yields what the operator must know or do. `platforms` has each host by its name."""
     libvirts = {name: each.libvirt for name, each in platforms.items() if each.libvirt is not None}
-    if changed := [name for name, each in libvirts.items() if each.changes_owners]:
+    if libvirts:  # An interrupted command may have changed the setting already.
         yield (
-            f"libvirt on {', '.join(changed)} no longer changes the owners of files. Give every image to the user of "
+            f"libvirt on {', '.join(libvirts)} no longer changes the owners of files. Give every image to the user of "
             "QEMU, also those on local disks (docs/workloads/libvirt.md)"
         )
     if len({each.user for each in libvirts.values()}) > 1:

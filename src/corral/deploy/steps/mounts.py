@@ -61,7 +61,8 @@ def follow(socket: str, only: DatastoreConfig | None = None) -> list[str]:
         shares = [Share(each.name, each.device, each.mountpoint) for each in wanted if not each.stopped]
         errors += member.mount_all(_mount, shares)
     refuse(errors)
-    of_guests = platforms.warnings({"this host": platform}) if any(each.guests for each in wanted) else ()
+    has_changed = platform.libvirt and platform.libvirt.changes_owners and any(each.guests for each in wanted)
+    of_guests = platforms.warnings({"this host": platform}) if has_changed else ()
     return [*of_guests, *boot.warnings(wanted)]
 
 
