@@ -380,6 +380,16 @@ def test_a_power_failure_in_the_first_round_of_a_journal_is_no_damage() -> None:
     assert [each.message for each in m.check().findings] == ["journal 0 is not clean: mount or repair replays it"]
 
 
+def test_a_journal_without_its_end_takes_no_file_of_a_damaged_filesystem_back() -> None:
+    m = Lun()
+    m.sync()
+    ring, first = m.volume.journal.ring, m.volume.journal.position
+    m.write("log", b"later")
+    lost = [*map(ring.address, range(first, ring.blocks)), [*m.volume.rgrps][-1].number]
+    report, files = m.repaired(dict.fromkeys(lost, fmt.ZERO_BLOCK))
+    assert (files, report.unnamed) == ({"/log": b"later"}, True), "GFS-106"
+
+
 # --- the checkers of `make test-repair` -------------------------------------------------------------------------------
 
 

@@ -153,18 +153,19 @@ class Groups:
             index for index, each in self._recorded.items() if each.digest != self._claimed.get(index, unclaimed).digest
         ]
 
-    def _is_whole(self) -> bool:
+    def is_whole(self) -> bool:
+        """Returns whether the walk has missed nothing, and its claims match the sound bitmaps."""
         survey = self._survey
         return not (survey.is_suspect or survey.missing or survey.blocks.pending or self.differing())
 
     def agree(self) -> bool:
         """Returns whether the walk has found all that the bitmaps and the totals record, and no more."""
-        return self._is_whole() and self.claimed() == self.counted
+        return self.is_whole() and self.claimed() == self.counted
 
     def may_hide_files(self) -> bool:
         """Returns whether a scan is needed. It is not if only the total of the free blocks is wrong."""
         lacks_dinodes = self.counted is not None and self.counted.dinodes > self.recorded.dinodes
-        return not self.agree() and (lacks_dinodes or bool(self.damaged) or not self._is_whole())
+        return not self.agree() and (lacks_dinodes or bool(self.damaged) or not self.is_whole())
 
     async def judge(self, logged: dict[int, int]) -> None:
         """Decides which bitmaps can be trusted. `logged` has the highest generation of each header in the journals."""

@@ -45,9 +45,12 @@ async def closing_header(device: Device, ring: Ring, slot: int, uuid: bytes) -> 
 @final
 class Journals:
     """Replays the journals, and keeps their candidates. `closings` maps blocks to the headers that mark the replayed
-    journals as clean. `damaged` has the slots whose journals must be emptied."""
+    journals as clean. `damaged` has the slots whose journals must be emptied. `takes_back` is set if a replay
+    has replaced a newer dinode. Without `may_take_back`, such a journal counts as damaged."""
 
-    def __init__(self, device: Device, superblock: Superblock) -> None:
+    def __init__(self, device: Device, superblock: Superblock, *, may_take_back: bool) -> None:
+        self._may_take_back: Final = may_take_back
+        self.takes_back = False
         self._device: Final = device
         self._superblock: Final = superblock
         self.rings: Final[dict[int, Ring]] = {}
@@ -108,8 +111,10 @@ class Journals:
             placed, image = bytes(block), state.images[number]
             is_same = placed[:8] == image[:8] and number_of(placed) == number and owner_of(placed) == owner_of(image)
             is_ours = fmt.verified(placed) and fmt.fsid_of(placed) in (0, self._superblock.fsid)
-            if is_same and is_ours and generation_of(placed) > generation_of(image) + 1:
-                raise JournalDamaged(f"journal {slot}: its newest commits are lost")
+            if is_same and is_ours and (lead := generation_of(placed) - generation_of(image)) > 0:
+                if lead > 1 or not self._may_take_back:
+                    raise JournalDamaged(f"journal {slot}: its newest commits are lost")
+                self.takes_back = True
 
     async def _keep_pending(self, slot: int, ring: Ring) -> None:
         headers = await read_headers(self._device, ring, slot, self._superblock.uuid)

@@ -100,19 +100,40 @@ class Repair:
         for attempt in range(PASSES):
             prefix = "the result: " * bool(attempt)
             before = self.findings.count
-            journals = await self._replay(self.repaired if attempt else self.replayed, prefix)
-            before += journals.unclean
+            journals = await (self._replay(self.repaired, prefix) if attempt else self._first_replay())
+            before, after_replay = before + journals.unclean, self.findings.count
             await self._pass(journals, before, prefix, is_first=not attempt)
             if self.findings.count == before:
                 return
+            if journals.unclean and self.findings.count > after_replay:
+                message = "a journal was in use; if the damage has hit its newest commits too, their changes are lost"
+                self.findings.add_unnamed("journal", 0, message)
         raise Unrepairable("the check of the repaired filesystem has found errors; report this with `corral gfs dump`")
 
-    async def _replay(self, overlay: Overlay, prefix: str) -> Journals:
+    async def _first_replay(self) -> Journals:
+        """A replay that takes a dinode back follows a crash (GFS-84), or the journal has lost its end. Only a crash
+        gives a sound filesystem. Otherwise the newer blocks stay."""
+        count = self.findings.count
+        journals = await self._replay(self.replayed, "")
+        if not journals.takes_back:
+            return journals
+        history = History(Device(self._means.world, self.replayed), self.superblock, journals)
+        groups = (await self._walk(journals, history, "", is_first=True)).groups
+        is_sound = groups.is_whole() and self.findings.count == count + journals.unclean
+        self.findings.keep(count)
+        self.closings.clear()
+        self.report.journals_replayed = []
+        for overlay in (self.replayed, self.repaired):
+            for number in list(overlay.numbers()):
+                overlay.forget(number)
+        return await self._replay(self.replayed, "", may_take_back=is_sound)
+
+    async def _replay(self, overlay: Overlay, prefix: str, *, may_take_back: bool = True) -> Journals:
         survey = self._survey(overlay, {}, prefix)
         await self._restore_master(survey)
         system = System(survey)
         await system.find()
-        journals = Journals(Device(self._means.world, overlay), survey.superblock)
+        journals = Journals(Device(self._means.world, overlay), survey.superblock, may_take_back=may_take_back)
         await journals.replay(survey, system)
         self.rings_found = self.rings_found or journals.rings
         self.report.journals_replayed += journals.replayed
