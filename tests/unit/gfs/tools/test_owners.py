@@ -291,6 +291,22 @@ def test_a_found_file_brings_its_outdated_group_into_the_search() -> None:
     assert b"B" in files.values(), "GFS-106"
 
 
+def test_a_removed_file_that_a_search_finds_takes_no_name_from_a_later_one() -> None:
+    m = Lun()
+    m.mkdir("guests")
+    m.thin("guests/image", b"A", 162)
+    old = m.block(removed := m.thin("removed", b"R", 20))
+    fill(m, "ballast")
+    m.truncate("removed", 0)
+    m.remount()
+    m.write("guests/image", b"B" * BLOCK, BLOCK)
+    m.rm("removed")
+    m.truncate("ballast", 0)
+    m.forget()
+    lost = dict.fromkeys([m.volume.superblock.root, *(each.number for each in m.volume.rgrps)], fmt.ZERO_BLOCK)
+    assert any(path.endswith("/image") for path in m.repaired(lost | {removed: old})[1]), "GFS-106"
+
+
 def test_an_image_from_before_a_repair_is_not_taken_for_the_last_one() -> None:
     """A repair writes no journal. The first one moves the extents to a new leaf."""
     m = Lun()

@@ -60,7 +60,7 @@ class Settlement:
         families.claim_shared()
         restoration.keep_places()
         survey.next_formal = max(survey.next_formal, formals.first_unused(survey, system))
-        await Owners(survey, groups, families).examine()
+        await Owners(survey, groups, families, orphans).examine()
         if survey.doubts:
             await lostfound.take_names(survey, orphans)
         await Conflicts(survey, system, families, space, original).resolve(groups.claimed().free)

@@ -7,25 +7,29 @@ with it.
   GFS-144  No file under a known name has bytes that were another file's.
 """
 
+from functools import cached_property
 from typing import Final, NamedTuple, final
 
 from corral.gfs.disk.extentnode import MARK, SHARE, Extent
-from corral.gfs.disk.format import BLOCK
+from corral.gfs.disk.format import BLOCK, DINODE_STATE, UNLINKED
 from corral.gfs.tools.fsck.claims import Range, divide, merged, overlaps
 from corral.gfs.tools.fsck.conflicts import claimants
 from corral.gfs.tools.fsck.families import Families
 from corral.gfs.tools.fsck.groups import Groups
+from corral.gfs.tools.fsck.names import name_at, offsets
 from corral.gfs.tools.fsck.parts import Parts, range_of
 from corral.gfs.tools.fsck.survey import Survey
 
 
 class _Claimant(NamedTuple):
     """A file with `extents` whose blocks have a second owner. It has really owned them at some time between `earliest`
-    and `latest`. `is_suspect` means that other evidence shows an outdated part in it."""
+    and `latest`. `is_suspect` means that other evidence shows an outdated part in it. A file `seems_removed` if
+    neither a name nor a bitmap shows it."""
 
     number: int
     family: tuple[int, int]
     is_suspect: bool
+    seems_removed: bool
     earliest: int
     latest: int
     extents: list[Extent]
@@ -47,10 +51,15 @@ def _bytes_in(extents: list[Extent], ranges: list[Range]) -> str:
 class Owners:
     """Adds the files that may have foreign data to `survey.doubts`, and reports used blocks that no file has."""
 
-    def __init__(self, survey: Survey, groups: Groups, families: Families) -> None:
+    def __init__(self, survey: Survey, groups: Groups, families: Families, orphans: bytearray) -> None:
         self._survey: Final = survey
         self._groups: Final = groups
         self._families: Final = families
+        self._orphans: Final = orphans
+
+    @cached_property
+    def _nameless(self) -> set[int]:
+        return {name_at(self._orphans, at).number for at in offsets(self._orphans)}
 
     async def examine(self) -> None:
         await self._report_ownerless()
@@ -106,13 +115,13 @@ class Owners:
                 message = f"{part} lie in blocks that too many clones share; one of them may have data of another there"
                 survey.findings.add("possibly old", number, message, number)
             if extents := [extent for extent in extents if overlaps(*range_of(extent), contested)]:
-                files.append(self._claimant(parts, extents, freed))
+                files.append(await self._claimant(parts, extents, freed))
         for file in files:
             lost = metadata + [each for other in files if other.number != file.number for each in _won(other, file)]
             if part := _bytes_in(file.extents, merged(lost)):
                 survey.doubts.setdefault(file.number, f"{part} lie in blocks that another file has too")
 
-    def _claimant(self, parts: Parts, extents: list[Extent], freed: list[Range]) -> _Claimant:
+    async def _claimant(self, parts: Parts, extents: list[Extent], freed: list[Range]) -> _Claimant:
         survey, inode = self._survey, parts.inode
         is_suspect = (
             inode.number in survey.doubts
@@ -122,13 +131,17 @@ class Owners:
         )
         # The time of the last change dates only the extents in the dinode itself. A leaf may have lost later writes.
         earliest = 0 if inode.number in survey.files else inode.btime_ns if parts.tree.nodes else inode.ctime_ns
-        return _Claimant(inode.number, parts.family, is_suspect, earliest, inode.ctime_ns, extents)
+        is_recorded = await self._groups.state(inode.number) in (DINODE_STATE, UNLINKED)
+        seems_removed = not is_recorded and inode.number in self._nameless
+        return _Claimant(inode.number, parts.family, is_suspect, seems_removed, earliest, inode.ctime_ns, extents)
 
 
 def _won(other: _Claimant, file: _Claimant) -> list[Range]:
     """Returns the blocks that `other` may have written after `file` had freed them. If their order is not known, each
     of the two files gets this result for the other."""
-    if not file.is_suspect and (other.is_suspect or other.latest < file.earliest):
+    if not file.is_suspect and (
+        other.is_suspect or other.latest < (file.latest if other.seems_removed else file.earliest)
+    ):
         return []
     is_related = file.family == other.family or not (file.family[0] and other.family[0])
     shared = merged([range_of(extent) for extent in file.extents if extent[1] & SHARE and is_related])
