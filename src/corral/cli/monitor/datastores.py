@@ -65,7 +65,7 @@ def list_datastores(socket: str, images: bool, as_json: bool) -> None:
     `shared` is the space that clones save, and `provisioned` the sum of the sizes that the guests see."""
     snapshot, inventories = asyncio.run(_look(socket))
     shown = {each.name: each for each in datastores_in(snapshot, inventories)}
-    try:  # Nodes of earlier versions do not report their datastores.
+    try:  # Nodes without Capability.LUN_IDENTITY do not report their datastores.
         for each in changing.current(socket).datastores if configured_datastores(snapshot) is None else ():
             shown.setdefault(each.name, ShownDatastore(each.name, each.device, each.mountpoint, stopped=each.stopped))
     except ClusterError as error:
