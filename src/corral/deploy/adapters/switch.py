@@ -107,10 +107,17 @@ def last_line(text: str) -> str:
     return text.strip().rpartition("\n")[2].strip()
 
 
+def pause(since: float) -> float:
+    """Sleeps after a look that began at this time, and returns the new time. On a slow host it sleeps up to 2 s,
+    because the awaited processes need the processor before their grace time ends."""
+    time.sleep(max(LOOK_SECONDS, min(4 * (time.monotonic() - since), 2)))
+    return time.monotonic()
+
+
 def wait_until(condition: Callable[[], object], seconds: float) -> bool:
-    deadline = time.monotonic() + seconds
+    deadline = (began := time.monotonic()) + seconds
     while not (is_met := bool(condition())) and time.monotonic() < deadline:
-        time.sleep(LOOK_SECONDS)
+        began = pause(began)
     return is_met
 
 
@@ -509,6 +516,7 @@ class Worker:
     def watch(self, client: "subprocess.Popen[bytes] | None") -> str:
         """Returns the cause of a failed start, or "" when the client has ended and no mount waits. The limits of the
         client and the grace time bound this wait."""
+        began = time.monotonic()
         while True:
             has_ended = not is_locked(self.place / "output") if client is None else client.poll() is not None
             if self.phase == "restarting" and not self.is_old_daemon and self.has_new_mount():
@@ -523,7 +531,7 @@ class Worker:
                 return f"it has not started in {self.order.seconds} s"
             if has_ended and not mounts:
                 return "" if is_up or wait_until(lambda: listener(self.order.socket), 20) else "corrald does not answer"
-            time.sleep(LOOK_SECONDS)
+            began = pause(began)
 
     def has_new_mount(self) -> bool:
         return bool(set(successors(self.order.socket)) - set(self.daemon.successors))
