@@ -19,6 +19,7 @@ pytestmark = [
     pytest.mark.slow,
     pytest.mark.root,
     pytest.mark.fuse,
+    pytest.mark.timeout(1200),
     pytest.mark.skipif(bool(machines.missing()), reason=machines.missing() or "none"),
 ]
 
