@@ -185,6 +185,11 @@ class Cluster(_Messaging):
         """Returns the mounts of this node. It does not wait for a mount that stalls."""
         return await own_host.mounts(self._link)
 
+    def mount_changes(self) -> AsyncIterator[tuple[Mount, ...]]:
+        """Yields what `mounts` returns, now and when a mount has begun, failed or ended. A mount that only stalls shows
+        within a minute. A state that lasts for a moment may be left out."""
+        return own_host.mount_changes(self._link)
+
     async def set_status(self, name: str, data: bytes | None, *, valid: Seconds = 60) -> None:
         """Leaves a status with this node's corrald, or removes it with None. `corral health` warns unless it is set
         again within `valid`. Only root and the user of corrald may call this."""

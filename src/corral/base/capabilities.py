@@ -52,6 +52,8 @@ class Capability(Enum):
     BOUNDED_BOOT = "0.4.0", "a dead datastore keeps no other guest off at boot", "an option in /etc/fstab"
     LOSS_ACK = "0.4.0", "`corral gfs ack`", "its ioctl"
     WHOLE_CLONES = "0.4.0", "the clone of a file that is being written", "its ioctl"
+    MOUNT_CHANGES = "0.4.0", "corrald reports changes of its mounts to programs", "the question mounts.next"
+    GUEST_RULES = "0.4.0", "rules, checks and snapshots of protected guests", "`Host.version` of their service"
 
     def __init__(self, since: str, brings: str, sign: str) -> None:
         self.since = since

@@ -1,6 +1,8 @@
 """The own host, the completed fences, and the statuses of programs (api/host.py)."""
 
-from typing import Literal
+import asyncio
+from collections.abc import AsyncIterator
+from typing import Final, Literal
 
 import msgspec
 
@@ -10,8 +12,10 @@ from corral.base.errors import ClusterError, NotMember, OutOfRange
 from corral.base.hostmounts import split_options
 from corral.base.ids import NAME_MAX, NodeId
 from corral.base.time import Seconds
-from corral.ipc.answers import FENCING, HOST, MEMBERSHIP, MOUNTS, NODES_ASK, SET_STATUS, STATUSES, Askable
+from corral.ipc.answers import FENCING, HOST, MEMBERSHIP, MOUNTS, NEXT_MOUNTS, NODES_ASK, SET_STATUS, STATUSES, Askable
 from corral.ipc.condition import MountCondition, MountState
+
+POLL_SECONDS: Final = 5
 
 
 async def state(corrald: Askable) -> HostState:
@@ -25,6 +29,19 @@ async def mounts(corrald: Askable) -> tuple[Mount, ...]:
         for each in await MOUNTS.ask(corrald)
         if each.state not in (MountState.MISSING, MountState.DETACHED) and not each.namespace_pid
     )
+
+
+async def mount_changes(corrald: Askable) -> AsyncIterator[tuple[Mount, ...]]:
+    stamp, last = None, None
+    while True:
+        try:
+            stamp = await NEXT_MOUNTS.ask(corrald, seen=stamp)
+        except NotMember:  # corrald restarts, and the next question waits for it.
+            stamp = None
+        except ClusterError:  # An unprivileged user, or a corrald without MOUNT_CHANGES, gets no notification.
+            await asyncio.sleep(0 if last is None else POLL_SECONDS)
+        if last != (last := await mounts(corrald)):
+            yield last
 
 
 def _state_of(mount: MountCondition) -> Literal["working", "waiting", "failed"]:

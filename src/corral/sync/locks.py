@@ -282,10 +282,12 @@ class Cluster(Closing):
 
     def changes(self) -> Iterator[Members]:
         """Yields the changes as `corral.Cluster.changes` does. Each step waits for the next one."""
-        it: Any = self._connected().changes()
+        yield from self._each(self._connected().changes())
+
+    def _each(self, it: Any) -> Iterator[Any]:
         try:
-            while (members := self._loop.call(_next(it))) is not None:
-                yield members
+            while (item := self._loop.call(_next(it))) is not None:
+                yield item
         finally:
             self._loop.close_part(_close(it))
 
@@ -304,6 +306,10 @@ class Cluster(Closing):
     def mounts(self) -> tuple[Mount, ...]:
         """Returns the mounts of this node as `corral.Cluster.mounts` does."""
         return self._loop.call(self._connected().mounts())
+
+    def mount_changes(self) -> Iterator[tuple[Mount, ...]]:
+        """Yields the mounts as `corral.Cluster.mount_changes` does. Each step waits for the next change."""
+        yield from self._each(self._connected().mount_changes())
 
     def set_status(self, name: str, data: bytes | None, *, valid: Seconds = 60) -> None:
         """Sets or removes a status as `corral.Cluster.set_status` does."""

@@ -9,6 +9,7 @@ import subprocess
 import sys
 import time
 import zipfile
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -68,6 +69,8 @@ def test_a_program_sees_its_host_and_is_missed_when_its_status_is_not_renewed(lo
     with sync.connect(local.socket(1)) as one, sync.connect(local.socket(2)) as two:
         assert one.host() == corral.HostState(has_lease=True, isolated=0, proofs=("killed",), standby=False)
         assert {each.state for each in one.mounts()} <= {"working"}
+        with closing(one.mount_changes()) as changes:
+            assert next(changes) == one.mounts()
         two.set_status("backup", b"\xff done", valid=600)
         assert one.statuses("backup") == {2: corral.ProgramStatus(b"\xff done", is_fresh=True)}
         with pytest.raises(corral.OutOfRange):

@@ -2,11 +2,13 @@
 
 import asyncio
 from itertools import pairwise
+from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
 
 from corral.base.time import SECOND
+from corral.client.host import mount_changes
 from corral.config.datastores import DatastoreConfig
 from corral.config.schema import CmanTable
 from corral.deploy.changing import change_in
@@ -213,6 +215,30 @@ async def test_a_killed_mount_is_dead_until_it_is_mounted_again(cluster):
     assert (await cluster.condition()).mounts == (dead,)
     await cluster.mount()
     assert await cluster.states() == ["mounted"]
+
+
+@story
+async def test_a_program_learns_at_once_that_a_mount_has_begun_or_died(cluster):
+    seen, asked = [], []
+
+    async def ask(what, **arguments):
+        asked.append(what)
+        return await cluster.oracle.nodes[2].answers(what, arguments)
+
+    async def follow():
+        async for mounts in mount_changes(SimpleNamespace(ask=ask)):
+            seen.append([each.state for each in mounts])
+
+    cluster.machine.running("corrald").spawn(follow(), "follow the mounts")
+    await cluster.passes(1)
+    await cluster.mount()
+    assert (seen[0], seen[-1]) == ([], ["working"])
+    asked.clear()
+    await cluster.passes(50)
+    assert not asked
+    cluster.process.kill()
+    await cluster.passes(1)
+    assert seen[-1] == ["failed"]
 
 
 @story

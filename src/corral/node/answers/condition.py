@@ -124,6 +124,7 @@ class ConditionWatch:
         self._remembered: bytes | None = None  # None until the notes of the earlier corrald are read
         self._recalling: Final = world.spawn(self._recall(), "read the notes of the earlier corrald")
         self.mounts: Final = self._mounts.conditions
+        self.next_stamp_of_mounts: Final = self._mounts.next_stamp
         self.bring_mounts_back: Final = self._mounts.bring_back
         supervisor.changed = self._mounts.participant_changed
 

@@ -72,6 +72,7 @@ class Answers:
             "file.uses": self._file_uses,
             "file.waits": partial(self._inquire, "file waits"),
             "mounts": self._mounts,
+            "mounts.next": lambda arguments: self._watch.next_stamp_of_mounts(arguments.get("seen")),
             "node.leaves": self._node_leaves,
             "node.state": self._state,
             "nodes.ask": lambda arguments: node.relay.ask(arguments),

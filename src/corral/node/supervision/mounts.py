@@ -18,6 +18,7 @@ may still have fewer rights, and its paths name other files, so its mount stays 
 """
 
 import asyncio
+import zlib
 from collections.abc import Callable, Iterable
 from typing import Final, final
 
@@ -50,6 +51,7 @@ from corral.node.supervision.participants import Local
 from corral.node.supervision.supervisor import ENDED, Supervisor
 
 LOOK_NS: Final = 500 * MILLISECOND  # between two looks at the tables while a mount starts
+STAMP_NS: Final = 60 * SECOND  # A question for a change of the mounts is answered after this time at the latest.
 ENDED_MAX: Final = 100  # the oldest dead mounts beyond these are forgotten
 
 
@@ -87,7 +89,8 @@ class MountWatch:
         self._inquiries = inquiries
         self._host = host
         self._timing = timing
-        self._changed = changed
+        self._notes_changed = changed
+        self._next_change: asyncio.Future[None] | None = None
         self._living: dict[MemberId, tuple[Local, KnownMount]] = {}
         self._ended: dict[Place, KnownMount] = {}
         self._refusals: dict[str, str] = {}  # These are the reasons why the last mounts have not begun, by mountpoint.
@@ -127,6 +130,29 @@ class MountWatch:
         for task in (self._looking, self._watching):
             if task is not None:
                 task.cancel()
+
+    def _changed(self) -> None:
+        self._notes_changed()
+        if self._next_change is not None:
+            self._next_change.set_result(None)
+            self._next_change = None
+
+    async def next_stamp(self, seen: object) -> int:
+        """Returns a number that changes when a mount begins, serves, waits or ends. While that is `seen`, it waits for
+        up to STAMP_NS."""
+        until = self._world.now() + STAMP_NS
+        while (stamp := self._stamp()) == seen and (left := until - self._world.now()) > 0:
+            self._next_change = self._next_change or self._world.future()
+            await asyncio.wait((self._next_change,), timeout=left / SECOND)
+        return stamp
+
+    def _stamp(self) -> int:
+        known = (*(each for _, each in self._living.values()), *self._ended.values())
+        facts = [
+            (each.place, each.shown, each.condition.pid, each.condition.state, each.condition.guardian)
+            for each in known
+        ]
+        return zlib.crc32(msgspec.json.encode((facts, len(self._detached))))
 
     # -- notes for the next start
 
