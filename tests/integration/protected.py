@@ -18,8 +18,8 @@ from pathlib import Path
 import pytest
 
 from corral.localcluster.demo.checks import Failed
-from corral.localcluster.demo.ha.hosts import NODES, Hosts, isolate_process, until
-from corral.localcluster.demo.ha.machine import PLACE, uri_of
+from corral.localcluster.demo.ha.hosts import ISOLATION, NODES, Hosts, isolate_process, until
+from corral.localcluster.demo.ha.machine import DEADLINE, PLACE, uri_of
 from tests.integration.browser import Browser
 from tests.support.guests.real import define, processes, qemu_of
 
@@ -37,7 +37,7 @@ def host_of(hosts, not_on=None):
 
 
 def restarted(hosts, old):
-    """Waits for another QEMU than `old`, and then forgets the attempt."""
+    """Waits for another QEMU than `old`, and then forgets the attempt, so that the next start has no pause."""
     until("another QEMU", lambda: {qemu_of(hosts, node, "web") for node in hosts.machines} - {None, old})
     hosts.corral("guest", "stop", "--force", NAME)
     hosts.corral("guest", "start", NAME)
@@ -54,11 +54,13 @@ def refusals(hosts):
     local = "<disk type='file' device='cdrom'><source file='/usr/bin/true'/><target dev='hdc'/></disk>"
     bridge = "<interface type='bridge'><source bridge='br7'/></interface>"
     serial = "<serial type='dev'><source path='/dev/null'/></serial>"
+    filtered = "<interface type='bridge'><source bridge='lo'/><filterref filter='strict'/></interface>"
     flash = "<loader type='pflash' readonly='yes'>/usr/bin/true</loader><nvram>/var/lib/vars.fd</nvram>"
     cases = {
         "disk hdc is not on a datastore": (local,),
         "network br7 is missing": (bridge,),
         "passed-through": (serial,),
+        "filter strict is missing": (filtered,),
     }
     for words, parts in (cases | {"NVRAM is not on": ("", flash)}).items():
         define(hosts, 2, "bad", "bad", *parts)
@@ -72,6 +74,8 @@ def virsh_is_respected(hosts):
     node = host_of(hosts)
     other = node % 3 + 1
     (copy := hosts.directory / "copy.xml").write_text(hosts.virsh(node, "dumpxml", "--inactive", NAME))
+    refused(hosts.virsh, other, "create", str(copy), match=f"it runs on node{node}")
+    hosts.virsh(node, "migrate", "--offline", "--persistent", NAME, uri_of(other))
     refused(hosts.virsh, other, "create", str(copy), match=f"it runs on node{node}")
     hosts.virsh(node, "migrate", "--live", "--unsafe", NAME, uri_of(other), "tcp://127.0.0.1")
     assert host_of(hosts, node) == other
@@ -96,7 +100,7 @@ def virsh_is_respected(hosts):
 
 def crashes(hosts):
     node = host_of(hosts)
-    os.kill(old := qemu_of(hosts, node, "web"), signal.SIGKILL)
+    os.kill(old := qemu_of(hosts, node, "web"), signal.SIGTERM)
     restarted(hosts, old)
     old = qemu_of(hosts, node := host_of(hosts), "web")
     hosts.cluster.kill(node, "mount")
@@ -121,6 +125,26 @@ def restarts_end_no_guest(hosts):
     os.kill(libvirt, signal.SIGCONT)
     hosts.wait_ready(*NODES)
     assert qemu_of(hosts, host_of(hosts), "web") == before
+
+
+def a_stop_does_not_wait_for_the_datastore(hosts):
+    """GUEST-6: a second keeper takes the watchdog over, and ends when the record is written."""
+    node = host_of(hosts)
+    (first, keeper), before = processes(hosts, node, "ha.machine"), qemu_of(hosts, node, "web")
+    watchdogs = {each: Path(f"/proc/{processes(hosts, each, 'ha.machine')[0]}/root{DEADLINE}") for each in NODES}
+    until("only one watchdog", lambda: [each for each in NODES if watchdogs[each].exists()] == [node])
+    hosts.corral("gfs", "freeze", str(hosts.datastore(node)))
+    os.kill(keeper, signal.SIGTERM)
+    until("another keeper", lambda: len(found := processes(hosts, node, "ha.machine")) == 2 and keeper not in found, 60)
+    time.sleep(ISOLATION / 4 + 1)
+    assert watchdogs[node].stat().st_mtime > time.monotonic()
+    hosts.corral("gfs", "thaw", str(hosts.datastore(node)))
+    until("its end", lambda: processes(hosts, node, "ha.machine") == [first], 60)
+    assert (watchdogs[node].exists(), qemu_of(hosts, node, "web")) == (False, before)
+    until("the warning", lambda: f"corral-guests is stopped on node{node}" in health(hosts), 60)
+    hosts.kill(node)
+    hosts.bring_back(node)
+    hosts.corral("guest", "start", NAME)
 
 
 def snapshots(hosts):
@@ -203,8 +227,8 @@ def the_dashboard(hosts):
 
 
 STEPS = (
-    refusals, virsh_is_respected, crashes, restarts_end_no_guest, snapshots, damage_and_a_full_datastore,
-    a_power_failure_of_all_hosts, the_dashboard,
+    refusals, virsh_is_respected, crashes, restarts_end_no_guest, a_stop_does_not_wait_for_the_datastore, snapshots,
+    damage_and_a_full_datastore, a_power_failure_of_all_hosts, the_dashboard,
 )  # fmt: skip
 
 

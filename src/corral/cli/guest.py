@@ -2,10 +2,12 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, Final
 
 import click
+from click.core import ParameterSource
 
+from corral.base.errors import ConfigurationError
 from corral.cli import nodenames
 from corral.cli.commands import Commands
 from corral.cli.completion import complete_node
@@ -13,13 +15,16 @@ from corral.cli.options import Size, Time, yes_option
 from corral.cli.output import confirm_unless, json_option, print_json, print_result, print_table, tell
 from corral.cli.target import acts_on_own_node, acts_through_member_here, asks_member
 from corral.guests.keeper import ISOLATION_S, WATCHDOG
+from corral.guests.local import EVACUATION_S
 from corral.guests.records import PRIORITY_MAX
-from corral.guests.status import NO_SERVICE
+from corral.guests.status import NO_SERVICE, GuestStatus
 from corral.monitor.guests import guests_in
-from corral.monitor.snapshot import snapshot_at
+from corral.monitor.snapshot import Snapshot, snapshot_at
 
 if TYPE_CHECKING:
     from corral.guests.operations import Operations
+
+GROUP_MAX: Final = 64
 
 name_argument = click.argument("name")
 timeout_option = click.option(
@@ -43,6 +48,16 @@ def _run(socket: str, as_json: bool, operation: Callable[["Operations"], Awaitab
     print_result(as_json, {"result": "\n".join(lines)}, *lines)
 
 
+def _remark(guest: GuestStatus, snapshot: Snapshot) -> str:
+    remarks = (
+        guest.why or (guest.risk and f"not protected: {guest.risk}"),
+        guest.apart and f"apart: {guest.apart}",
+        f"only on {', '.join(map(snapshot.name_of, guest.hosts))}" * bool(guest.hosts),
+        f"returns to {snapshot.name_of(guest.returns_to)}" * (guest.returns_to not in (0, guest.node)),
+    )
+    return "; ".join(filter(None, remarks))
+
+
 @guest.command("list")
 @json_option
 @asks_member
@@ -59,7 +74,7 @@ def list_guests(socket: str, as_json: bool) -> None:
     rows = [
         (
             each.name, each.state, snapshot.name_of(each.node) if each.node else "", f"{each.memory >> 20} MiB",
-            each.priority, each.why or (each.risk and f"not protected: {each.risk}"),
+            each.priority, _remark(each, snapshot),
         )
         for each in seen.guests
     ]  # fmt: skip
@@ -79,13 +94,25 @@ def list_guests(socket: str, as_json: bool) -> None:
     show_default=True,
     help="Guests with a higher priority start first, and get memory first.",
 )
+@click.option("--apart", metavar="GROUP", help="Keep the guests of this group on different hosts; '' ends that.")
+@click.option("--hosts", metavar="NODE,...", help="Let it run only on these hosts; '' allows all.")
 @json_option
 @acts_through_member_here
-def protect(socket: str, name: str, priority: int, as_json: bool) -> None:
+def protect(socket: str, name: str, priority: int, *, apart: str | None, hosts: str | None, as_json: bool) -> None:
     """Restart the guest NAME from now on when it or its host fails. It is refused if another host could not run it.
 
-    Repeat the command to change the priority."""
-    _run(socket, as_json, lambda operations: operations.protect(name, priority))
+    Repeat the command to change the priority or a rule. A rule moves no running guest."""
+    if apart and not (apart.isprintable() and len(apart) <= GROUP_MAX):
+        raise click.BadParameter(f"a group has up to {GROUP_MAX} printable characters", param_hint="--apart")
+    is_default = click.get_current_context().get_parameter_source("priority") is ParameterSource.DEFAULT
+    wanted = None if is_default and (apart, hosts) != (None, None) else priority
+
+    def operation(operations: "Operations") -> Awaitable[list[str]]:
+        nodes = [(each.id, each.name) for each in operations.members.nodes]
+        allowed = {nodenames.find(each.strip(), nodes) for each in (hosts or "").split(",") if each.strip()}
+        return operations.protect(name, wanted, apart, None if hosts is None else tuple(sorted(allowed)))
+
+    _run(socket, as_json, operation)
 
 
 @guest.command()
@@ -159,15 +186,43 @@ def snapshot(socket: str, name: str, *, merge: bool, as_json: bool) -> None:
     type=Time(click.IntRange(12, 600)),
     default=ISOLATION_S,
     show_default=True,
-    help="Seconds without the cluster and the disks, after which this host kills its protected guests.",
+    help="Seconds without the cluster and the disks, after which this host halts its protected guests.",
+)
+@click.option(
+    "--evacuation",
+    type=Time(click.IntRange(10, 840)),
+    default=EVACUATION_S,
+    show_default=True,
+    help="Seconds for the guests to migrate or shut down when this host shuts down.",
+)
+@click.option(
+    "--migration-address",
+    "address",
+    default="",
+    metavar="HOST",
+    help="Receive migrations at this address; default: that of the node.",
+)
+@click.option("--migration-bandwidth", "bandwidth", type=Size(), help="Send at most so much a second in a migration.")
+@click.option(
+    "--migration-unencrypted",
+    "is_direct",
+    is_flag=True,
+    help="Send the memory without ssh, to the TCP ports 49152 to 49215.",
 )
 @acts_on_own_node
-def serve(socket: str, datastore: str, watchdog: str, memory: int | None, uri: str, isolation: int) -> None:
+def serve(socket: str, datastore: str, memory: int | None, bandwidth: int | None, address: str, **options: Any) -> None:
     """Run the service of this host, as the unit corral-guests@DATASTORE does. All hosts name the same DATASTORE, which
     keeps the records of the guests."""
+    from corral.config.schema import is_host
     from corral.guests.main import Settings, serve
+    from corral.real.proc.resident import stay_in_memory
     from corral.real.systemd import start_logging
     from corral.real.watchdog import open_watchdog
 
+    if address and not is_host(address):
+        raise ConfigurationError("--migration-address needs a name, an IPv4 address, or an IPv6 address in []")
     start_logging("corral-guests")
-    serve(Settings(socket, datastore, watchdog, memory or 0, uri, isolation), open_watchdog)
+    if problem := stay_in_memory():  # The keeper must not wait for a root disk on the SAN.
+        tell(problem)
+    settings = Settings(socket, datastore, memory=memory or 0, bandwidth=bandwidth or 0, address=address, **options)
+    serve(settings, open_watchdog)

@@ -14,52 +14,79 @@ from corral.guests.service import Service
 
 ADMIT_S: Final = 45
 MARK_S: Final = 15  # For a migration, libvirt calls the hook with "prepare" within this time after "migrate".
+REMOVAL_S: Final = 20
 
 
 @final
 class Admission:
+    """Decides whether libvirt may start a guest, or receive it in a migration."""
+
     def __init__(self, service: Service) -> None:
         self._service: Final = service
-        self._incoming: dict[str, float] = {}
 
     async def admit(self, operation: str, xml: str) -> None:
         """Returns when libvirt may go on with this operation of its hook. Raises ClusterError with the reason."""
-        service = self._service
-        given, now = definitions.parse(xml), service.machine.clock()
-        self._incoming = {uuid: since for uuid, since in self._incoming.items() if now < since + MARK_S}
-        if operation == "migrate":
-            self._incoming[given.uuid] = now
-            return
-        start = Start.BY_SERVICE if given.uuid in service.starting else Start.BY_HAND
-        start = start if self._incoming.pop(given.uuid, None) is None else Start.MIGRATION
+        service, given = self._service, definitions.parse(xml)
         try:
             async with asyncio.timeout(ADMIT_S):
-                await self._record(given, start, now)
+                await (self._expect(given) if operation == "migrate" else self._record(given))
         except (OSError, TimeoutError) as error:
-            if not service.has_read or given.uuid in {*service.records.guests, *service.records.damaged}:
+            if service.local.protected is None or given.uuid in {*service.local.protected, *service.records.guests}:
                 cause = str(error) or "the datastore does not answer"
                 raise ClusterError(f"the records on {service.machine.datastore} cannot be used: {cause}") from None
 
-    async def _record(self, given: Definition, start: Start, now: float) -> None:
+    async def _expect(self, given: Definition) -> None:
+        """Notes that a migration begins. An earlier copy of the guest must be gone before that (GUEST-4)."""
         service = self._service
+        if await service.store.get(given.uuid) is None:
+            return
+        deadline = service.machine.clock() + REMOVAL_S
+        while service.hypervisor.is_defined(given.name):
+            if service.machine.clock() > deadline:
+                raise ClusterError("this host still has another definition of the guest; see `corral health`")
+            service.wake()
+            await asyncio.sleep(0.2)
+        service.incoming[given.uuid] = service.machine.clock()
+
+    def _kind_of_start(self, given: Definition) -> Start:
+        """Returns the reason for a start. A migration with --offline is announced too, but only defines the guest."""
+        service = self._service
+        announced = service.incoming.pop(given.uuid, None)
+        is_announced = announced is not None and service.machine.clock() < announced + MARK_S
+        if is_announced and not service.hypervisor.is_defined(given.name):
+            return Start.MIGRATION
+        return Start.BY_SERVICE if given.uuid in service.starting else Start.BY_HAND
+
+    async def _record(self, given: Definition) -> None:
+        service, start = self._service, self._kind_of_start(given)
+        now = service.machine.clock()
 
         def admitted(guest: Guest) -> Guest:
+            if service.is_leaving:
+                raise ClusterError("the guest is protected, and the service corral-guests stops on this host")
             # If a runner is on a host that is no member, the announced migration has failed, and this is a new start.
             is_doubtful = start is Start.MIGRATION and not all(service.is_member(each.node) for each in guest.runners)
-            new = rules.admitted(
+            return rules.admitted(
                 guest, service.runner(now), Start.BY_HAND if is_doubtful else start, given, service.label
             )
-            service.local.note_start(replace(guest.definition, name=given.name), now)
-            return new
 
         if (guest := await service.store.get(given.uuid)) is None:
             return
-        if isinstance(guest, Guest) and start is not Start.MIGRATION and not guest.runners_beside(service.me.node):
-            backing = guest.definition.backing if given.disks == guest.definition.disks else {}
-            in_use = service.records.disks_beside(given.uuid)
-            if sign := await service.store.doubt(replace(given, backing=backing), in_use):
-                raise ClusterError(f"{sign} (docs/workloads/high-availability.md)")  # GUEST-4
-        if not service.is_leaving:
-            await service.change(given.uuid, admitted)
-        if service.is_leaving:
-            raise ClusterError("the guest is protected, and the service corral-guests stops on this host")
+        if isinstance(guest, Guest):
+            admitted(guest)  # A refused start must leave no entry, and must not open the images of a running guest.
+            if reason := await self._fault_of_files(guest, given, start):
+                raise ClusterError(f"{reason} (docs/workloads/high-availability.md)")
+            service.local.note_start(given.uuid, given.name, now)
+            await service.local.wait_guarded()
+        await service.change(given.uuid, admitted)
+
+    async def _fault_of_files(self, guest: Guest, given: Definition, start: Start) -> str:
+        """Returns a sentence about a file that is not the newest one, or not the shared one, or "" (GUEST-4)."""
+        service, known = self._service, guest.definition
+        is_known = given.disks == known.disks
+        if is_known and not known.obstacle and (reason := await service.store.misplaced(known, service.local.places())):
+            return reason
+        if start is Start.MIGRATION:
+            return ""
+        files = replace(given, backing=known.backing if is_known else {}, backups=known.backups)
+        return await service.store.doubt(files, service.records.disks_beside(given.uuid))

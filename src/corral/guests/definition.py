@@ -1,15 +1,23 @@
 """Reads the disks, files and devices from the XML of a guest. This is pure code."""
 
+import hashlib
+import zlib
 from collections.abc import Iterator
-from typing import Final
-from xml.etree.ElementTree import Element, ParseError, fromstring
+from posixpath import dirname
+from typing import Final, NamedTuple
+from xml.etree.ElementTree import Element, ParseError, fromstring, tostring
 
+import msgspec
 from msgspec.structs import replace
 
 from corral import ClusterError
-from corral.guests.records import Definition
+from corral.guests.records import Copy, Definition
 
 TPM_STATE: Final = "/var/lib/libvirt/swtpm"
+TPM: Final = "TPM state"
+RECORDED_MAX: Final = 32
+PACKED_MAX: Final = 512 << 10  # The snapshots of a guest must leave room in its record.
+UNPACKED_MAX: Final = 256 << 20
 PASSED_THROUGH: Final = (
     "hostdev",
     "interface[@type='hostdev']",
@@ -21,6 +29,36 @@ PASSED_THROUGH: Final = (
     "tpm/backend[@type='passthrough']/..",
     "memory[@model='nvdimm']",
 )
+
+
+class File(NamedTuple):
+    """A file or directory that a guest needs. The guest can start without a medium, which is a CD or a floppy."""
+
+    role: str
+    path: str
+    is_qcow2: bool = False
+    is_medium: bool = False
+
+
+class Needs(NamedTuple):
+    """The things that a host must have for a guest, beside its files. `machine` has the emulator, the architecture, the
+    machine type and the kind of virtualization. `secrets` has UUIDs or usages. `cpu` is an element <cpu>, or ""."""
+
+    machine: tuple[str | None, ...]
+    cpu: str
+    firmware: str
+    networks: frozenset[str]
+    interfaces: frozenset[str]
+    filters: frozenset[str]
+    secrets: frozenset[str]
+
+
+class Snapshots(msgspec.Struct, frozen=True):
+    """The XML of each snapshot and checkpoint of a guest by its name, with parents before their children."""
+
+    snapshots: dict[str, str] = {}
+    checkpoints: dict[str, str] = {}
+    current: str = ""
 
 
 def _root(xml: str) -> Element:
@@ -45,7 +83,13 @@ def parse(xml: str) -> Definition:
         if (path := _attribute(disk, "source", "file")) and disk.find("readonly") is None
     }
     uuid, name, memory = root.findtext("uuid", ""), root.findtext("name", ""), int(root.findtext("memory", "0")) << 10
-    return Definition(uuid, name, xml, memory, disks, obstacle=next(_obstacles(root), ""))
+    return Definition(uuid, name, xml, memory, disks, obstacle=next(_obstacles(root), ""), cpu=_cpu(root))
+
+
+def _cpu(root: Element) -> str:
+    """Returns the element <cpu> if it names a model that libvirt checks at a start."""
+    cpu = root.find("cpu[@mode='custom']")
+    return "" if cpu is None or cpu.get("check") == "none" else tostring(cpu, "unicode").strip()
 
 
 def _obstacles(root: Element) -> Iterator[str]:
@@ -63,28 +107,116 @@ def _obstacles(root: Element) -> Iterator[str]:
             yield "its TPM lacks persistent_state='yes', so libvirt could delete the state of that TPM"
 
 
-def files(xml: str) -> Iterator[tuple[str, str, bool]]:
-    """Yields each file that the guest needs on another host: its role, its path, and whether it is a qcow2 image."""
+def files(xml: str) -> Iterator[File]:
+    """Yields each file that the guest needs on another host."""
     root = _root(xml)
     for disk in root.iterfind("devices/disk"):
         if path := _attribute(disk, "source", "file"):
-            yield f"disk {_attribute(disk, 'target', 'dev')}", path, _attribute(disk, "driver", "type") == "qcow2"
+            role, is_qcow2 = f"disk {_attribute(disk, 'target', 'dev')}", _attribute(disk, "driver", "type") == "qcow2"
+            yield File(role, path, is_qcow2, disk.get("device") in ("cdrom", "floppy"))
     for role, tag in (("NVRAM", "nvram"), ("kernel", "kernel"), ("initrd", "initrd")):
         if path := root.findtext(f"os/{tag}", "").strip() or _attribute(root, f"os/{tag}/source", "file"):
-            yield role, path, False
+            yield File(role, path)
     if _attribute(root, "os", "firmware") == "efi" and root.find("os/nvram") is None:
-        yield "NVRAM", "/var/lib/libvirt/qemu/nvram", False
+        yield File("NVRAM", "/var/lib/libvirt/qemu/nvram")
     for backend in root.iterfind("devices/tpm/backend[@type='emulator']"):
-        yield "TPM state", _attribute(backend, "source", "path") or TPM_STATE, False
+        yield File(TPM, _attribute(backend, "source", "path") or TPM_STATE)
     for source in root.iterfind("devices/filesystem/source[@dir]"):
-        yield "shared directory", source.attrib["dir"], False
+        yield File("shared directory", source.attrib["dir"])
 
 
-def networks(xml: str) -> tuple[set[str], set[str]]:
-    """Returns the networks of libvirt that the guest needs, and the interfaces of the host."""
-    sources = [each.attrib for each in _root(xml).iterfind("devices/interface/source")]
-    named = {each["network"] for each in sources if "network" in each}
-    return named, {each.get("bridge") or each.get("dev", "") for each in sources if "network" not in each} - {""}
+def needs(xml: str) -> Needs:
+    root = _root(xml)
+    sources = [each.attrib for each in root.iterfind("devices/interface/source")]
+    secrets = {each.get("uuid") or each.get("usage", "") for each in root.iterfind("devices//secret")}
+    secrets |= {each.attrib["secret"] for each in root.iterfind("devices/tpm/backend/encryption[@secret]")}
+    machine = (_attribute(root, "os/type", "arch"), _attribute(root, "os/type", "machine"), root.get("type"))
+    return Needs(
+        tuple(each or None for each in (root.findtext("devices/emulator"), *machine)),
+        _cpu(root),
+        root.findtext("os/loader", "").strip(),
+        frozenset(each["network"] for each in sources if "network" in each),
+        frozenset(each.get("bridge") or each.get("dev", "") for each in sources if "network" not in each) - {""},
+        frozenset(each.attrib["filter"] for each in root.iterfind("devices/interface/filterref[@filter]")),
+        frozenset(secrets - {""}),
+    )
+
+
+def optional_media(xml: str) -> dict[str, str]:
+    """Returns the path of each medium without which libvirt would not start the guest. Each has the XML of its drive
+    with the policy that leaves the drive empty instead."""
+    found = {}
+    for disk in _root(xml).iterfind("devices/disk"):
+        source = disk.find("source[@file]")
+        if disk.get("device") in ("cdrom", "floppy") and source is not None and "startupPolicy" not in source.attrib:
+            source.set("startupPolicy", "optional")
+            found[source.attrib["file"]] = tostring(disk, "unicode")
+    return found
+
+
+def has_unmigratable_clock(xml: str) -> bool:
+    root = _root(xml)
+    has_feature = root.find("cpu/feature[@name='invtsc'][@policy='require']") is not None
+    return has_feature and root.find("clock/timer[@name='tsc'][@frequency]") is None
+
+
+def backup_files(xml: str) -> tuple[str, ...]:
+    """Returns the scratch files and the targets in the XML of a backup."""
+    return tuple(each.attrib["file"] for each in _root(xml).iterfind("disks/disk/*[@file]"))
+
+
+def pack(snapshots: Snapshots) -> bytes:
+    """Compresses snapshots and checkpoints, because each has a copy of the XML of the guest."""
+    return zlib.compress(msgspec.json.encode(snapshots)) if snapshots.snapshots or snapshots.checkpoints else b""
+
+
+def unpack(packed: bytes) -> Snapshots:
+    try:
+        return msgspec.json.decode(zlib.decompressobj().decompress(packed, UNPACKED_MAX) or b"{}", type=Snapshots)
+    except (zlib.error, msgspec.DecodeError) as error:
+        raise ClusterError(f"the snapshots in its record cannot be read: {error}") from None
+
+
+def digest(content: str | bytes) -> str:
+    return hashlib.sha256(content.encode() if isinstance(content, str) else content).hexdigest()[:16]
+
+
+def is_recorded(content: str | bytes, definition: Definition) -> bool:
+    """Returns whether a record has or had this XML, or these packed snapshots."""
+    return content in (definition.xml, definition.snapshots) or digest(content) in definition.recorded
+
+
+def is_part(packed: bytes, whole: bytes) -> bool:
+    """Returns whether `whole` has all snapshots and checkpoints of `packed`."""
+    some, every = unpack(packed), unpack(whole)
+    return some.snapshots.keys() <= every.snapshots.keys() and some.checkpoints.keys() <= every.checkpoints.keys()
+
+
+def with_snapshots(definition: Definition, packed: bytes) -> Definition:
+    """Returns the definition with these snapshots and checkpoints, unless they are too large for a record."""
+    if packed == definition.snapshots or len(packed) > PACKED_MAX:
+        return definition
+    return replace(definition, snapshots=packed, recorded=_after(definition.snapshots, definition.recorded))
+
+
+def _after(replaced: str | bytes, recorded: tuple[str, ...]) -> tuple[str, ...]:
+    return tuple(dict.fromkeys((digest(replaced), *recorded)))[:RECORDED_MAX]
+
+
+def to_record(old: Definition, copy: Copy) -> Definition | None:
+    """Returns the definition that follows `old` in the record, from the copy on the host of the guest. It has the
+    snapshots of `old`, and the caller must add the facts of the files."""
+    live, stored = copy.live, copy.stored
+    new = for_restart(live, stored or replace(old, obstacle="", is_saved=False)) if live else stored
+    if new is None:
+        return None
+    disks = {*new.disks.values()}
+    beside = {each for each in copy.backups if dirname(each) in map(dirname, disks)}
+    return replace(
+        new, cpu=live.cpu if live else "", snapshots=old.snapshots, lacks_snapshots=False,
+        backups=tuple(sorted({*old.backups, *beside} - disks)),
+        recorded=old.recorded if new.xml == old.xml else _after(old.xml, old.recorded),
+    )  # fmt: skip
 
 
 def for_restart(live: Definition, stored: Definition) -> Definition:

@@ -2,10 +2,10 @@
 
 Every host computes the same plan from the records, and carries out its own part. A runner is removed from a record when
 its host reports the end of the guest, when a fence has switched that host off, or when that host has been isolated for
-so long that it must have killed the guest.
+so long that it must have halted the guest.
 
 GUEST-2  A guest that should run starts within `ends_after`, plus TURN_S for each host that fails to act. This needs a
-         host with enough memory, and an attempt that is left.
+         host that can run it. After repeated crashes and failed starts, a pause of PAUSE_S is added.
 GUEST-5  A guest starts after those of a higher priority, unless they take longer than ORDER_S.
 """
 
@@ -15,12 +15,13 @@ from typing import Final, NamedTuple, final
 from msgspec.structs import replace
 
 from corral.guests import rules
+from corral.guests.placement import Placement
 from corral.guests.records import Definition, Domain, End, Guest, Host, Restart, Runner, Wanted
 
-ATTEMPTS: Final = 3
-STABLE_S: Final = 3600  # A guest that has run for so long gets all its attempts again.
+STABLE_S: Final = 600  # The attempts of a guest that has run for so long are forgotten.
+ATTEMPTS_KEPT: Final = 64
 TURN_S: Final = 15  # The next best host acts after this time.
-PAUSE_S: Final = (0, 5, 60)  # After a failed start, the attempts wait this long, so that the cause can pass.
+PAUSE_S: Final = (0, 0, 5, 15, 60, 120, 300)  # A start waits this long after so many earlier attempts.
 STARTER_S: Final = 30  # Another host takes over a start that libvirt has not begun after this time.
 ORDER_S: Final = 120  # A guest waits at most this long for one of a higher priority.
 FENCE_S: Final = 90  # A host with guests and without a watchdog is fenced when it has been absent this long.
@@ -61,23 +62,6 @@ class Plan(NamedTuple):
     is_busy: bool
 
 
-def room_of(hosts: Iterable[Host], guests: Iterable[Guest]) -> dict[int, int]:
-    """Returns the memory that is left on each host which takes guests."""
-    room = {host.node: host.memory for host in hosts if host.takes_guests}
-    for guest in guests:
-        for node in room.keys() & {guest.starter, *(runner.node for runner in guest.runners)}:
-            room[node] -= guest.definition.memory
-    return room
-
-
-def hosts_for(guest: Guest, hosts: Mapping[int, Host], room: Mapping[int, int]) -> list[int]:
-    """Returns the hosts that can run a guest, the best one first."""
-    needs = guest.definition
-    able = [node for node in room if room[node] >= needs.memory and {*needs.datastores} <= {*hosts[node].datastores}]
-    able = [node for node in able if node == guest.home or not needs.is_saved]
-    return sorted(able, key=lambda node: (node in guest.attempts, node != guest.home, -room[node], node))
-
-
 @final
 class Restarter:
     def __init__(self) -> None:
@@ -109,7 +93,10 @@ class Restarter:
         is_first = facts.me.node == min((node for node, host in hosts.items() if host.has_records), default=0)
         own = {uuid: self._with_own(facts, guest) for uuid, guest in facts.guests.items()}
         known = {uuid: self._with_others(facts, guest) for uuid, guest in own.items()}
-        starts, waits, is_busy = self._place(facts, hosts, known)
+        placement = Placement((host for host in hosts.values() if host.node in self._members), known.values())
+        for guest in [each for each in known.values() if not each.home and _is_adopted(facts, placement, each)]:
+            own[guest.uuid] = known[guest.uuid] = rules.with_home(guest, facts.me.node)
+        starts, waits, is_busy = self._place(facts, hosts, placement, known)
         changes = [(facts.guests[guest.uuid], guest) for guest in starts]
         for uuid in sorted(known.keys() - {guest.uuid for guest in starts}):
             old, new = facts.guests[uuid], known[uuid]
@@ -151,8 +138,7 @@ class Restarter:
         return guest
 
     def _with_others(self, facts: Facts, guest: Guest) -> Guest:
-        """Removes the runners on other hosts that have ended, and a starter that has not acted. Marks the guest as
-        failed when its attempts are used up."""
+        """Removes the runners on other hosts that have ended, and a starter that has not acted."""
         for runner in guest.runners_beside(facts.me.node):
             if end := self._end_of(facts, guest, runner):
                 guest = rules.ended(guest, runner, end, facts.label)
@@ -160,8 +146,6 @@ class Restarter:
             lasted = self._lasted(facts, "starter", guest.uuid, guest.version)
             if lasted >= STARTER_S or guest.starter not in self._members:
                 guest = replace(guest, starter=0)
-        if guest.wanted is Wanted.ON and not guest.runners and not guest.starter and len(guest.attempts) >= ATTEMPTS:
-            guest = replace(guest, wanted=Wanted.FAILED, reason=f"{guest.reason}; it was started {ATTEMPTS} times")
         return guest
 
     def _end_of(self, facts: Facts, guest: Guest, runner: Runner) -> End | None:
@@ -177,41 +161,46 @@ class Restarter:
         return runner.is_up and self._members.get(runner.node) == runner.incarnation
 
     def _place(
-        self, facts: Facts, hosts: Mapping[int, Host], guests: Mapping[str, Guest]
+        self, facts: Facts, hosts: Mapping[int, Host], placement: Placement, guests: Mapping[str, Guest]
     ) -> tuple[list[Guest], dict[str, str], bool]:
         """Returns the guests that this host starts now, the causes of waits, and whether any start is pending."""
-        room = room_of((host for host in hosts.values() if host.node in self._members), guests.values())
         due = [guest for guest in guests.values() if guest.wanted is Wanted.ON]
         due = [guest for guest in due if not any(self._is_running(hosts, each) for each in guest.runners)]
         starts: list[Guest] = []
         waits: dict[str, str] = {}
         first: Guest | None = None  # Of the guests whose start is pending, this one has the highest priority.
+        is_pausing = False
         for guest in sorted(due, key=lambda guest: (-guest.priority, guest.name)):
-            able = [] if guest.runners or guest.starter else hosts_for(guest, hosts, room)
-            if cause := self._cause_of_wait(facts, guest, able):
+            able = [] if guest.runners or guest.starter else placement.hosts_for(guest)
+            if cause := self._cause_of_wait(facts, placement, guest, able):
                 waits[guest.uuid] = cause
                 if not guest.runners:
                     continue
             if able:
-                room[able[0]] -= guest.definition.memory
+                placement.add(guest, able[0])
+            pause = PAUSE_S[min(len(guest.attempts), len(PAUSE_S) - 1)]
+            if able and pause and self._lasted(facts, "pause", guest.uuid, guest.attempts) < pause:
+                waits[guest.uuid] = f"it was started {len(guest.attempts)} times, and is tried again after {pause} s"
+                is_pausing = True
+                continue
             if able and first is not None and first.priority > guest.priority:  # GUEST-5
                 waits[guest.uuid] = f"the guest {first.name} has a higher priority, and starts first"
                 continue
             if self._lasted(facts, "due", guest.uuid) < ORDER_S and first is None:
                 first = guest
             if facts.me.node in able:
-                turn = TURN_S * able.index(facts.me.node) + PAUSE_S[len(guest.attempts)] * (guest.end is End.FAILED)
+                turn = TURN_S * able.index(facts.me.node)
                 has_turn = self._lasted(facts, "turn", guest.uuid, guest.attempts) >= turn
                 if has_turn and len(starts) + len(facts.starting) < STARTS_MAX and guest.uuid not in facts.starting:
                     starts.append(_reserved(facts, guest))
-        return starts, waits, first is not None
+        return starts, waits, first is not None or is_pausing
 
-    def _cause_of_wait(self, facts: Facts, guest: Guest, able: list[int]) -> str:
+    def _cause_of_wait(self, facts: Facts, placement: Placement, guest: Guest, able: list[int]) -> str:
         for runner in guest.runners:
             host = facts.label(runner.node)
             if runner.node not in self._members and runner.ends_after:
                 left = runner.ends_after - self._absence(facts, runner.node)
-                return f"it may still run on {host}, which is not known to be off and has {left:.0f} s more to end it"
+                return f"it may still run on {host}, which is not known to be off and has {left:.0f} s more to halt it"
             if runner.node not in self._members:
                 return f"it may still run on {host}, which has no watchdog and is not known to be off"
             if runner.is_up:
@@ -222,13 +211,19 @@ class Restarter:
             return f"its protection is suspended, because {guest.definition.obstacle}"
         if not facts.is_current:
             return "the cluster has no quorum, or has not fenced a failed node yet"
-        if guest.definition.is_saved and not able:
-            return f"its saved memory is on {facts.label(guest.home)}, which cannot take it now"
-        return "" if able else f"no host with its datastores has {guest.definition.memory >> 20} MiB of memory left"
+        return "" if able else placement.lack_for(guest, facts.label)
+
+
+def _is_adopted(facts: Facts, placement: Placement, guest: Guest) -> bool:
+    """Returns whether this host becomes the home of a stopped guest that has none. An earlier definition in its libvirt
+    must be removed first (GUEST-4)."""
+    is_off = guest.wanted is not Wanted.ON and not guest.runners
+    return is_off and guest.uuid not in facts.domains and placement.homes_for(guest)[:1] == [facts.me.node]
 
 
 def _reserved(facts: Facts, guest: Guest) -> Guest:
     restarts = guest.restarts
     if guest.end:
         restarts = (*restarts, Restart(facts.time_of_day, guest.home, facts.me.node, guest.reason))[-RESTARTS_KEPT:]
-    return replace(guest, starter=facts.me.node, attempts=(*guest.attempts, facts.me.node), restarts=restarts)
+    attempts = (*guest.attempts, facts.me.node)[-ATTEMPTS_KEPT:]
+    return replace(guest, starter=facts.me.node, attempts=attempts, restarts=restarts)

@@ -14,6 +14,8 @@ import sys
 from html import unescape
 
 DIRECTORY = ".guests"
+STATE = "/var/lib/corral-guests"
+PROTECTED = "protected"  # This file in STATE lists the guests that had a record when the service last read them.
 TEST_NAME = "corral-hook-test"  # The service starts a guest of this name to learn whether libvirt runs the hook.
 TEST_REFUSAL = "the hook of corral works"
 ANSWER_S = 60
@@ -21,16 +23,31 @@ PREFIX = "corral: "
 ADMITTED = "admitted"
 
 
-def corral_mounts() -> dict[str, str]:
-    """Returns the device number of each mount point of corral, without a call on any of them."""
-    found = {}
-    with open("/proc/self/mountinfo", "rb") as table:
+def corral_lines(process: "int | str" = "self") -> list[tuple[str, str, str]]:
+    """Returns the id, the device number and the path of each mount of corral that a process sees. It makes no call on
+    any of them."""
+    found = []
+    with open(f"/proc/{process}/mountinfo", "rb") as table:
         for line in table:
             if b" - fuse.corral " in line:
-                _, _, device, _, path, *_ = line.split()
+                number, _, device, _, path, *_ = line.split()
                 path = re.sub(rb"\\([0-7]{3})", lambda match: bytes([int(match[1], 8)]), path)
-                found[os.fsdecode(path)] = device.decode()
+                found.append((number.decode(), device.decode(), os.fsdecode(path)))
     return found
+
+
+def corral_mounts() -> dict[str, str]:
+    """Returns the device number of each mount point of corral."""
+    return {path: device for _, device, path in corral_lines()}
+
+
+def listed_guests(state: str) -> "set[str] | None":
+    """Returns the UUIDs in the file PROTECTED of that directory, or None if it cannot be read."""
+    try:
+        with open(f"{state}/{PROTECTED}", encoding="ascii", errors="replace") as file:
+            return set(file.read().split())
+    except OSError:
+        return None
 
 
 def is_below(path: str, directory: str) -> bool:
@@ -58,6 +75,11 @@ def refusal(address: str, operation: str, xml: str) -> str:
     uuid = xml.partition("<uuid>")[2][:36]
     if any(os.path.lexists(f"{mount}/{DIRECTORY}/{uuid}") for mount in mounts):
         return "the guest is protected, and the service corral-guests does not answer on this host; start that service"
+    if uuid in (listed_guests(STATE) or ()) and not any(os.path.lexists(f"{mount}/{DIRECTORY}") for mount in mounts):
+        return (
+            "the guest is protected, and the datastore with its record is not mounted on this host; mount it. If that "
+            f"datastore is gone for good and the guest runs nowhere, remove its UUID from {STATE}/{PROTECTED}"
+        )
     return ""
 
 

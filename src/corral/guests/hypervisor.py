@@ -5,8 +5,9 @@ import site
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from functools import cache
 from pathlib import Path
 from typing import Any, Final, final
 from xml.sax.saxutils import quoteattr
@@ -14,14 +15,15 @@ from xml.sax.saxutils import quoteattr
 from msgspec.structs import replace
 
 from corral import ClusterError
-from corral.guests import definition, images
+from corral.guests import definition, images, tpm
+from corral.guests.definition import Needs, Snapshots
 from corral.guests.hook import PREFIX, TEST_NAME, TEST_REFUSAL
-from corral.guests.ledger import QEMU_STATE
-from corral.guests.records import Definition, Domain, End, Host
+from corral.guests.qemu import QEMU_STATE, status_of
+from corral.guests.records import Copy, Definition, Domain, End, Host
 from corral.guests.threads import Threads
 
 QEMU_CONFIG: Final = Path("/etc/libvirt/qemu")
-QEMU_SAVED: Final = Path("/var/lib/libvirt/qemu/save")
+QEMU_DATA: Final = Path("/var/lib/libvirt/qemu")
 TEST_XML: Final = f"<domain type='qemu'><name>{TEST_NAME}</name><memory>4096</memory><os><type>hvm</type></os></domain>"
 # These tables have the numbers of virDomainShutoffReason and virDomainEventStoppedDetailType.
 REASONS: Final = {1: End.STOPPED, 2: End.STOPPED, 3: End.CRASHED, 4: End.MIGRATED, 5: End.STOPPED, 6: End.FAILED}
@@ -30,11 +32,15 @@ DETAILS: Final = {0: End.STOPPED, 1: End.STOPPED, 2: End.CRASHED, 3: End.MIGRATE
 DETAILS.update({6: End.STOPPED})
 NOT_UP: Final = (0, 2, 11, 12, 13)  # A paused guest with one of these reasons starts or migrates.
 KEEP_TPM: Final = 1 << 6  # A libvirt before 8.9 refuses this flag, and so keeps the definition.
-KNOWS_SHARED: Final = 10_009_000  # libvirt has the setting shared_filesystems from this version on.
+DISK_ERRORS: Final = {1: "a request of its disk {} has failed", 2: "there is no space for its disk {}"}
 JOB_S: Final = 1800  # A migration or a merge is aborted after this time.
 
 _to_look: Final = Threads(1)
 _to_act: Final = Threads(8)
+# Each of these may wait for a QEMU or for another host, and must not delay a restart.
+_to_check: Final = Threads(1)
+_to_resume: Final = Threads(2)
+_to_reach: Final = Threads(4)
 
 
 def load_libvirt() -> Any:
@@ -60,16 +66,24 @@ def _stamp(*paths: Path) -> tuple[object, ...]:
 @final
 class Hypervisor:
     """A connection to libvirt. `changed(uuid, end)` is called in another thread when a guest has ended, and with an
-    `end` of None when it has started or resumed."""
+    `end` of None when it has started or resumed.
 
-    def __init__(self, uri: str, changed: Callable[[str, End | None], object]) -> None:
+    A migration sends at most `bandwidth` bytes a second, unless that is 0. It uses the connection to the other libvirt,
+    and so has its encryption. With `is_direct`, the two QEMUs connect to each other instead."""
+
+    def __init__(
+        self, uri: str, changed: Callable[[str, End | None], object], bandwidth: int = 0, *, is_direct: bool = False
+    ) -> None:
+        self._bandwidth: Final = bandwidth
+        self._is_direct: Final = is_direct
+        self._signalled: Final[set[str]] = set()  # The QEMUs of these guests have got a signal such as SIGTERM.
         self._libvirt: Final = load_libvirt()
         self._uri: Final = uri
         self._changed: Final = changed
         self._connection: Any = None
         self._has_hook = False
         self._memory: dict[tuple[str, int], int] = {}
-        self._definitions: dict[str, tuple[object, Definition | None, Definition | None]] = {}
+        self._definitions: dict[str, tuple[object, Copy]] = {}
         self._libvirt.registerErrorHandler(lambda *_: None, None)
         self._libvirt.virEventRegisterDefaultImpl()
         threading.Thread(target=self._take_events, daemon=True).start()
@@ -79,14 +93,23 @@ class Hypervisor:
             self._libvirt.virEventRunDefaultImpl()
 
     def _event(self, _connection: Any, domain: Any, event: int, detail: int, _nothing: None) -> None:
-        if event == self._libvirt.VIR_DOMAIN_EVENT_STOPPED:
-            self._changed(domain.UUIDString(), DETAILS.get(detail, End.UNKNOWN))
-        elif event in (self._libvirt.VIR_DOMAIN_EVENT_STARTED, self._libvirt.VIR_DOMAIN_EVENT_RESUMED):
-            self._changed(domain.UUIDString(), None)
+        libvirt, uuid = self._libvirt, domain.UUIDString()
+        if (event, detail) == (libvirt.VIR_DOMAIN_EVENT_SHUTDOWN, libvirt.VIR_DOMAIN_EVENT_SHUTDOWN_HOST):
+            self._signalled.add(uuid)
+        elif event == libvirt.VIR_DOMAIN_EVENT_STOPPED:
+            is_killed = detail == libvirt.VIR_DOMAIN_EVENT_STOPPED_SHUTDOWN and uuid in self._signalled
+            self._changed(uuid, End.CRASHED if is_killed else DETAILS.get(detail, End.UNKNOWN))
+        elif event in (libvirt.VIR_DOMAIN_EVENT_STARTED, libvirt.VIR_DOMAIN_EVENT_RESUMED):
+            self._signalled.discard(uuid)
+            self._changed(uuid, None)
 
     def stamp(self) -> object:
         """Returns a value that changes when libvirt stores the state of any guest. A snapshot causes no event."""
         return _stamp(QEMU_STATE, QEMU_CONFIG)
+
+    def is_defined(self, name: str) -> bool:
+        """Returns whether a guest has a stored definition. This also works while libvirt waits for its hook."""
+        return (QEMU_CONFIG / f"{name}.xml").exists()
 
     @contextmanager
     def _connected(self) -> Iterator[Any]:
@@ -122,15 +145,21 @@ class Hypervisor:
             for domain, values in connection.getAllDomainStats(self._libvirt.VIR_DOMAIN_STATS_STATE):
                 uuid, state, reason = domain.UUIDString(), values["state.state"], values["state.reason"]
                 if state == self._libvirt.VIR_DOMAIN_SHUTOFF:
-                    found[uuid] = Domain(domain.name(), REASONS.get(reason, End.UNKNOWN))
+                    is_killed = reason == self._libvirt.VIR_DOMAIN_SHUTOFF_SHUTDOWN and uuid in self._signalled
+                    found[uuid] = Domain(domain.name(), End.CRASHED if is_killed else REASONS.get(reason, End.UNKNOWN))
                     continue
                 with suppress(self._libvirt.libvirtError):  # A transient guest may be gone already.
                     memory[uuid, domain.ID()] = self._memory.get((uuid, domain.ID())) or domain.maxMemory() << 10
                 is_up = state != self._libvirt.VIR_DOMAIN_PAUSED or reason not in NOT_UP
-                found[uuid] = Domain(domain.name(), None, is_up, memory.get((uuid, domain.ID()), 0))
+                size = memory.get((uuid, domain.ID()), 0)
+                found[uuid] = Domain(domain.name(), None, is_up, size, self._has_io_error(state, reason))
         self._memory = memory
         self._definitions = {uuid: each for uuid, each in self._definitions.items() if uuid in found}
+        self._signalled.intersection_update(found)
         return found
+
+    def _has_io_error(self, state: int, reason: int) -> bool:
+        return (state, reason) == (self._libvirt.VIR_DOMAIN_PAUSED, self._libvirt.VIR_DOMAIN_PAUSED_IOERROR)
 
     @_to_look
     def check_hook(self) -> None:
@@ -147,34 +176,99 @@ class Hypervisor:
             raise ClusterError("libvirt does not run the hook of corral; restart libvirtd or virtqemud")
 
     @_to_look
-    def definitions(self, names: Mapping[str, str]) -> dict[str, tuple[Definition | None, Definition | None]]:
-        """Returns the live and the stored definition of these guests, by UUID. It also switches their autostart off,
-        which would start a guest that should stay off."""
-        secure, stored = self._libvirt.VIR_DOMAIN_XML_SECURE, self._libvirt.VIR_DOMAIN_XML_INACTIVE
+    def copies(self, names: Mapping[str, str]) -> dict[str, Copy]:
+        """Returns these guests by UUID, and leaves out those that are gone."""
         for uuid, name in names.items():
             files = (directory / f"{name}.xml" for directory in (QEMU_STATE, QEMU_CONFIG, QEMU_CONFIG / "autostart"))
-            stamp = _stamp(*files, QEMU_SAVED / f"{name}.save")
-            if uuid in self._definitions and self._definitions[uuid][0] == stamp:
-                continue
-            self._definitions.pop(uuid, None)
-            with suppress(ClusterError), self._connected() as connection:  # The guest may be gone already.
-                domain = connection.lookupByUUIDString(uuid)
-                live = definition.parse(domain.XMLDesc(secure)) if domain.isActive() else None
-                saved = definition.parse(domain.XMLDesc(secure | stored)) if domain.isPersistent() else None
-                if saved and not live and domain.hasManagedSaveImage():
-                    saved = replace(saved, is_saved=True)
-                if saved and domain.autostart():
-                    domain.setAutostart(0)
-                self._definitions[uuid] = stamp, live, saved
-        return {uuid: self._definitions[uuid][1:] for uuid in names if uuid in self._definitions}
+            data = (QEMU_DATA / each for each in (f"save/{name}.save", f"snapshot/{name}", f"checkpoint/{name}"))
+            stamp = _stamp(*files, *data)
+            if uuid not in self._definitions or self._definitions[uuid][0] != stamp:
+                self._definitions.pop(uuid, None)
+                with suppress(ClusterError), self._connected() as connection:
+                    self._definitions[uuid] = stamp, self._copy_of(connection.lookupByUUIDString(uuid))
+        return {uuid: self._definitions[uuid][1] for uuid in names if uuid in self._definitions}
 
-    @_to_act
-    def missing_networks(self, xml: str) -> list[str]:
-        networks, interfaces = definition.networks(xml)
-        if networks:
-            with self._connected() as connection:
-                networks -= set(connection.listNetworks())
-        return sorted(networks | (interfaces - set(os.listdir("/sys/class/net"))))
+    def _copy_of(self, domain: Any) -> Copy:
+        """Reads a guest. It also switches its autostart off, which would start a guest that should stay off."""
+        libvirt, secure = self._libvirt, self._libvirt.VIR_DOMAIN_XML_SECURE
+        live = definition.parse(domain.XMLDesc(secure)) if domain.isActive() else None
+        stored = None
+        if domain.isPersistent():
+            stored = definition.parse(domain.XMLDesc(secure | libvirt.VIR_DOMAIN_XML_INACTIVE))
+            stored = replace(stored, is_saved=not live and bool(domain.hasManagedSaveImage()))
+            if domain.autostart():
+                domain.setAutostart(0)
+        backups: tuple[str, ...] = ()
+        if live and b"<domainbackup" in status_of(live.name):  # libvirt would log an error for each other guest.
+            with suppress(libvirt.libvirtError):  # The backup may have just ended.
+                backups = definition.backup_files(domain.backupGetXMLDesc())
+        snapshots = domain.listAllSnapshots(libvirt.VIR_DOMAIN_SNAPSHOT_LIST_TOPOLOGICAL)
+        checkpoints = domain.listAllCheckpoints(libvirt.VIR_DOMAIN_CHECKPOINT_LIST_TOPOLOGICAL)
+        found = Snapshots(
+            {each.getName(): each.getXMLDesc(libvirt.VIR_DOMAIN_SNAPSHOT_XML_SECURE) for each in snapshots},
+            {each.getName(): each.getXMLDesc(libvirt.VIR_DOMAIN_CHECKPOINT_XML_SECURE) for each in checkpoints},
+            next((each.getName() for each in snapshots if each.isCurrent()), ""),
+        )
+        return Copy(live, stored, definition.pack(found), backups)
+
+    # -- the checks
+
+    @_to_check
+    def lacks(self, definitions: Sequence[Definition]) -> dict[str, tuple[list[str], str]]:
+        """Returns for each guest the reasons why this host could not start it, and the reason why it could not receive
+        it in a migration. It asks libvirt only once for guests with the same needs."""
+        libvirt, interfaces = self._libvirt, set(os.listdir("/sys/class/net"))
+
+        @cache
+        def refusal(function: str, *arguments: object) -> str:
+            try:
+                getattr(connection, function)(*arguments)
+            except libvirt.libvirtError as error:
+                return f"libvirt reports: {error}"
+            return ""
+
+        @cache
+        def present(kind: str) -> set[str]:
+            if kind == "secret":
+                return {name for each in connection.listAllSecrets() for name in (each.UUIDString(), each.usageID())}
+            return set(connection.listNetworks() if kind == "network" else connection.listNWFilters())
+
+        def of_cpu(needs: Needs, cpu: str) -> str:
+            return cpu and refusal(
+                "compareHypervisorCPU", *needs.machine, cpu, libvirt.VIR_CONNECT_COMPARE_CPU_FAIL_INCOMPATIBLE
+            )
+
+        def reasons(guest: Definition) -> tuple[list[str], str]:
+            needs = definition.needs(guest.xml)
+            found = [f"its network {name} is missing" for name in sorted(needs.interfaces - interfaces)]
+            for kind, names in (("network", needs.networks), ("filter", needs.filters), ("secret", needs.secrets)):
+                found += [f"its {kind} {name} is missing" for name in sorted(names and names - present(kind))]
+            if needs.firmware and not os.path.exists(needs.firmware):
+                found.append(f"its firmware {needs.firmware} is missing")
+            found += filter(None, [refusal("getDomainCapabilities", *needs.machine) or of_cpu(needs, needs.cpu)])
+            return found, "" if found else of_cpu(needs, guest.cpu)
+
+        with self._connected() as connection:
+            return {each.uuid: reasons(each) for each in definitions}
+
+    @_to_check
+    def migration_obstacles(self, running: Sequence[Definition]) -> dict[str, str]:
+        """Returns for each of these live definitions the reason why a device keeps its guest on this host, or ""."""
+        with self._connected() as connection:
+            versions = connection.getLibVersion(), connection.getVersion()
+        clock = "its CPU has the feature invtsc; give its timer tsc a frequency"
+        return {
+            each.uuid: tpm.obstacle(each, *versions) or clock * definition.has_unmigratable_clock(each.xml)
+            for each in running
+        }
+
+    @_to_reach
+    def reach(self, uri: str) -> None:
+        """Raises ClusterError unless this host can connect to another libvirt."""
+        with self._connected():
+            self._libvirt.open(uri).close()
+
+    # -- the actions
 
     @_to_act
     def define(self, xml: str) -> None:
@@ -182,20 +276,68 @@ class Hypervisor:
             connection.defineXML(xml)
 
     @_to_act
-    def undefine(self, uuid: str) -> None:
-        """Removes the definition of a guest that runs on another host. It keeps the NVRAM and the state of the TPM,
-        which are in use there."""
-        flags = self._libvirt.VIR_DOMAIN_UNDEFINE_MANAGED_SAVE | self._libvirt.VIR_DOMAIN_UNDEFINE_KEEP_NVRAM
+    def undefine(self, uuid: str, seen: Copy) -> None:
+        """Removes a guest that belongs to another host from this libvirt, unless it has changed since `seen`. It keeps
+        all files: the NVRAM, the state of the TPM, and the data of snapshots and checkpoints."""
+        libvirt = self._libvirt
+        flags = libvirt.VIR_DOMAIN_UNDEFINE_MANAGED_SAVE | libvirt.VIR_DOMAIN_UNDEFINE_KEEP_NVRAM
         with self._connected() as connection:
             domain = connection.lookupByUUIDString(uuid)
-            domain.undefineFlags(flags | KEEP_TPM * ("<tpm" in domain.XMLDesc()))
+            if self._copy_of(domain) != seen:
+                raise ClusterError("it has just been changed")
+            xml = domain.XMLDesc()
+            flags |= KEEP_TPM * ("<tpm" in xml and "persistent_state='yes'" not in xml)
+            flags |= libvirt.VIR_DOMAIN_UNDEFINE_SNAPSHOTS_METADATA | libvirt.VIR_DOMAIN_UNDEFINE_CHECKPOINTS_METADATA
+            domain.undefineFlags(flags)
+
+    @_to_act
+    def define_snapshots(self, uuid: str, packed: bytes) -> None:
+        """Gives a guest those snapshots and checkpoints that this libvirt lacks. Their data is in its images."""
+        libvirt, wanted = self._libvirt, definition.unpack(packed)
+        with self._connected() as connection:
+            domain = connection.lookupByUUIDString(uuid)
+            known = {each.getName() for each in domain.listAllSnapshots()}
+            for name in (each for each in wanted.snapshots if each not in known):
+                flags = libvirt.VIR_DOMAIN_SNAPSHOT_CREATE_CURRENT * (name == wanted.current)
+                domain.snapshotCreateXML(wanted.snapshots[name], flags | libvirt.VIR_DOMAIN_SNAPSHOT_CREATE_REDEFINE)
+            known = {each.getName() for each in domain.listAllCheckpoints()}
+            for name in (each for each in wanted.checkpoints if each not in known):
+                domain.checkpointCreateXML(wanted.checkpoints[name], libvirt.VIR_DOMAIN_CHECKPOINT_CREATE_REDEFINE)
+
+    @_to_act
+    def forget_snapshots(self, uuid: str, packed: bytes) -> None:
+        """Removes these snapshots from libvirt, which refuses to migrate a guest that has one. Their data stays."""
+        libvirt, names = self._libvirt, definition.unpack(packed).snapshots
+        with self._connected() as connection:
+            found = connection.lookupByUUIDString(uuid).listAllSnapshots(libvirt.VIR_DOMAIN_SNAPSHOT_LIST_TOPOLOGICAL)
+            for each in (each for each in reversed(found) if each.getName() in names):
+                each.delete(libvirt.VIR_DOMAIN_SNAPSHOT_DELETE_METADATA_ONLY)
 
     @_to_act
     def start(self, uuid: str, *, from_disk: bool) -> None:
-        """Starts a defined guest. With `from_disk`, libvirt discards its saved memory."""
+        """Starts a defined guest, and leaves a drive empty whose medium is missing. With `from_disk`, libvirt discards
+        the saved memory of the guest."""
+        libvirt = self._libvirt
         with self._connected() as connection:
-            flags = self._libvirt.VIR_DOMAIN_START_FORCE_BOOT * from_disk
-            connection.lookupByUUIDString(uuid).createWithFlags(flags)
+            domain = connection.lookupByUUIDString(uuid)
+            for path, drive in definition.optional_media(domain.XMLDesc(libvirt.VIR_DOMAIN_XML_INACTIVE)).items():
+                if not os.path.exists(path):
+                    domain.updateDeviceFlags(drive, libvirt.VIR_DOMAIN_AFFECT_CONFIG)
+            domain.createWithFlags(libvirt.VIR_DOMAIN_START_FORCE_BOOT * from_disk)
+
+    @_to_resume
+    def retry_io(self, uuid: str) -> str:
+        """Continues a guest that is paused for an I/O error, so that QEMU repeats the request. It returns the error, or
+        "" if the guest is not paused for one."""
+        with self._connected() as connection:
+            domain = connection.lookupByUUIDString(uuid)
+            if not self._has_io_error(*domain.state()):
+                return ""
+            errors = [
+                DISK_ERRORS[code].format(disk) for disk, code in domain.diskErrors().items() if code in DISK_ERRORS
+            ]
+            domain.resume()
+        return min(errors, default="a request of a disk has failed")
 
     @_to_act
     def stop(self, uuid: str, *, force: bool) -> None:
@@ -204,16 +346,22 @@ class Hypervisor:
             (domain.destroy if force else domain.shutdown)()
 
     @_to_act
-    def migrate(self, uuid: str, target: Host) -> None:
-        libvirt = self._libvirt
+    def migrate(self, uuid: str, target: Host, seconds: float) -> None:
+        """Migrates a guest live, and aborts that after `seconds`."""
+        libvirt, parameters = self._libvirt, dict[str, object]()
         flags = libvirt.VIR_MIGRATE_LIVE | libvirt.VIR_MIGRATE_PEER2PEER | libvirt.VIR_MIGRATE_PERSIST_DEST
+        flags |= libvirt.VIR_MIGRATE_AUTO_CONVERGE | libvirt.VIR_MIGRATE_TUNNELLED * (not self._is_direct)
+        if self._is_direct:
+            parameters[libvirt.VIR_MIGRATE_PARAM_URI] = f"tcp://{target.address}"
+        if self._bandwidth:
+            parameters[libvirt.VIR_MIGRATE_PARAM_BANDWIDTH] = max(1, self._bandwidth >> 20)
         with self._connected() as connection:
-            flags |= libvirt.VIR_MIGRATE_AUTO_CONVERGE
-            flags |= libvirt.VIR_MIGRATE_UNSAFE * (connection.getLibVersion() < KNOWS_SHARED)
+            flags |= libvirt.VIR_MIGRATE_UNSAFE * (connection.getLibVersion() < tpm.KNOWS_SHARED)
             domain = connection.lookupByUUIDString(uuid)
-            (limit := threading.Timer(JOB_S, domain.abortJob)).start()
+            tpm.release_lock(definition.parse(domain.XMLDesc()))
+            (limit := threading.Timer(seconds, domain.abortJob)).start()
             try:
-                domain.migrateToURI3(target.uri, {libvirt.VIR_MIGRATE_PARAM_URI: f"tcp://{target.address}"}, flags)
+                domain.migrateToURI3(target.uri, parameters, flags)
             finally:
                 limit.cancel()
 

@@ -7,8 +7,9 @@ the files, and `doubt` looks for that before a start (GUEST-4).
 import os
 import struct
 import subprocess
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
+from functools import cache
 from typing import Final
 
 from msgspec.structs import replace
@@ -49,26 +50,77 @@ def _durable_time(path: str, known: int = 0) -> int:
     return changed
 
 
+def _datastore_of(path: str, places: Mapping[str, str]) -> str:
+    found = [place for place in places if is_below(path, place)]
+    return places[max(found)] if found else ""
+
+
 def examine(definition: Definition, places: Mapping[str, str], in_use: Collection[str]) -> Definition:
     """Returns the definition with its datastores, its backing files, and the first obstacle to a restart. `places` maps
     each mount point to its datastore, and `in_use` has the disks of the other protected guests."""
     datastores, obstacles = set(), [definition.obstacle]
     backing: dict[str, int] = {}
-    for role, path, is_qcow2 in definitions.files(definition.xml):
+    for role, path, is_qcow2, is_medium in definitions.files(definition.xml):
+        if is_medium and not os.path.exists(path):
+            continue
         try:
+            if path in definition.disks.values():
+                os.stat(path)
             below = list(_chain(path)) if is_qcow2 else []
             backing |= {each: _durable_time(each) for each in below}
         except OSError as error:
             obstacles.append(f"its {role} cannot be read: {error.filename}: {error.strerror}")
             below = []
         for each in (path, *below):
-            real = os.path.realpath(each)
-            if found := [place for place in places if is_below(real, place)]:
-                datastores.add(places[max(found)])
+            if datastore := _datastore_of(os.path.realpath(each), places):
+                datastores.add(datastore)
             else:
                 obstacles.append(f"its {role} is not on a datastore: {each}")
-    definition = replace(definition, datastores=tuple(sorted(datastores)), backing=backing)
+    backups = tuple(filter(os.path.exists, definition.backups))
+    definition = replace(definition, datastores=tuple(sorted(datastores)), backing=backing, backups=backups)
     return replace(definition, obstacle=next(filter(None, obstacles), "") or doubt(definition, in_use))
+
+
+def misplaced(definition: Definition, places: Mapping[str, str]) -> str:
+    """Returns a sentence about a file of a guest that is not on a datastore on this host, or "". That happens if a link
+    or a bind mount is missing here. It looks only at directories, so it does not disturb a guest on another host."""
+    needed = [(each.role, each.path) for each in definitions.files(definition.xml) if not each.is_medium]
+    for role, path in (*needed, *(("backing file", each) for each in definition.backing)):
+        directory, name = os.path.split(path)
+        is_shared = _datastore_of(os.path.join(os.path.realpath(directory), name), places)
+        if not is_shared and not _datastore_of(os.path.realpath(path), places):
+            return f"its {role} is not on a datastore: {path}"
+    return ""
+
+
+def missing_media(xml: str) -> list[str]:
+    return [each.path for each in definitions.files(xml) if each.is_medium and not os.path.exists(each.path)]
+
+
+def look_suspicious(recorded: Iterable[Definition], in_use: Collection[str]) -> set[str]:
+    """Returns the UUIDs of the guests whose files should be examined again. One of their images is missing, or a new
+    overlay has a name that libvirt would give it. This opens no other file, because it may be in use on another
+    host."""
+
+    @cache
+    def by_stem(directory: str) -> dict[str, list[str]]:
+        found: dict[str, list[str]] = {}
+        for name in os.listdir(directory):
+            found.setdefault(name.partition(".")[0], []).append(os.path.join(directory, name))
+        return found
+
+    def is_sound(definition: Definition) -> bool:
+        with suppress(OSError):
+            for disk in definition.disks.values():
+                directory, name = os.path.split(disk)
+                beside = by_stem(directory).get(name.partition(".")[0], [])
+                others = (each for each in beside if each not in in_use and each not in definition.backups)
+                if disk not in beside or disk in map(backing_file, filter(os.path.isfile, others)):
+                    return False
+            return all(map(os.path.exists, definition.backing))
+        return False
+
+    return {each.uuid for each in recorded if not is_sound(each)}
 
 
 def refreshed(definition: Definition) -> Definition:
@@ -86,15 +138,28 @@ def doubt(definition: Definition, in_use: Collection[str]) -> str:
     for path, changed in definition.backing.items():
         if not os.path.exists(path) or os.stat(path).st_mtime_ns != changed:
             return f"its backing file {path} has changed, as after a commit that was not recorded"
+    for path in overlays(definition, in_use):
+        return f"the overlay {path} may have newer data than its disk; remove it if it is not in use"
+    return ""
+
+
+def overlays(definition: Definition, in_use: Collection[str]) -> Iterator[str]:
+    """Yields the files beside the disks of a guest that have one of these disks as their backing file. It leaves out
+    the files of backups, and the disks `in_use` of other guests."""
     disks = {os.path.realpath(path) for path in definition.disks.values()}
     for directory in sorted(filter(os.path.isdir, {os.path.dirname(path) for path in definition.disks.values()})):
         with os.scandir(directory) as entries:
-            others = sorted(each.path for each in entries if each.path not in in_use and each.is_file())
-        for path in others:
+            others = {each.path for each in entries if each.path not in in_use and each.is_file()}
+        for path in sorted(others - {*definition.backups}):
             with suppress(FileNotFoundError):
                 if (below := backing_file(path)) and os.path.realpath(below) in disks:
-                    return f"the overlay {path} may have newer data than its disk; remove it if it is not in use"
-    return ""
+                    yield path
+
+
+def confirmed(definition: Definition, in_use: Collection[str]) -> Definition:
+    """Returns the definition after an operator has confirmed that its disks have the newest data."""
+    backups = tuple(sorted({*definition.backups, *overlays(definition, in_use)}))
+    return replace(refreshed(definition), obstacle="", is_saved=False, backups=backups)
 
 
 def create_overlay(overlay: str, image: str, kind: str, size: int) -> None:

@@ -1,30 +1,45 @@
-"""Ends the protected guests of a host that has lost both the cluster network and its shared disks.
+"""Halts the protected guests of a host that has lost both the cluster network and its shared disks.
 
 Such a host never learns of its fence, and its guests keep their addresses. So the other hosts wait for `ends_after`,
-within which the keeper has killed these guests, or the watchdog has reset the host. The keeper never uses a datastore.
+within which the keeper has halted these guests, or the watchdog has reset the host. If no other host has gone on, the
+service later confirms each guest by a write to its record, and the keeper lets it continue. The keeper never uses a
+datastore.
 
-GUEST-6  The watchdog is fed only while the host is not isolated, or after its guests were killed. No guest is killed
-         while the host has a lease or sees its keys.
+GUEST-6  The watchdog is fed only while the host is not isolated, or while its guests cannot run. No guest is halted
+         while the host has a lease or sees its keys. The watchdog runs only while the host has a protected guest.
+GUEST-7  corral ends a guest only if it was asked to, its disk has failed, it cannot be kept halted, or another host may
+         have started it.
 """
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
-from typing import Final, final
+from typing import Final, NamedTuple, final
 
 from msgspec.structs import replace
 
 import corral
-from corral.guests.ledger import Entry, Ledger
+from corral.guests.ledger import Entry, Ledger, Promise
+from corral.guests.qemu import Qemus
 from corral.guests.records import OFF_PROOFS
 
 ISOLATION_S: Final = 60
 WATCHDOG: Final = "/dev/watchdog"
-ARM_AGAIN_S: Final = 10
+OPEN_AGAIN_S: Final = 10
 TAKEN: Final = f"the fencing of this node uses {WATCHDOG}; name a second device with --watchdog"
 
 log = logging.getLogger("corral.guests")
+
+
+class Tools(NamedTuple):
+    """The parts of this machine that the keeper uses. `boot` names the present boot, and `open_watchdog` takes a device
+    and a timeout."""
+
+    boot: str
+    clock: Callable[[], float]
+    qemus: Qemus
+    open_watchdog: Callable[[str, int], corral.Watchdog]
 
 
 @final
@@ -32,25 +47,17 @@ class Keeper:
     """Watches for an isolation, and feeds the watchdog. `cluster` is set while there is a connection to corrald.
     `device` is "" for the default watchdog."""
 
-    def __init__(
-        self,
-        ledger: Ledger,
-        clock: Callable[[], float],
-        open_watchdog: Callable[[str, int], corral.Watchdog],
-        device: str,
-        isolation: int,
-    ) -> None:
+    def __init__(self, ledger: Ledger, tools: Tools, device: str, isolation: int) -> None:
         self.cluster: corral.Cluster | None = None
         self._ledger: Final = ledger
-        self._clock: Final = clock
-        self._open_watchdog: Final = open_watchdog
+        self._boot, self._clock, self._qemus, self._open_watchdog = tools
         self._device: Final = device
-        self._promise = ledger.promise()  # After a crash of the keeper, the records still rely on its promise.
+        self.promise = ledger.promise()  # After a crash of the keeper, the records still rely on its promise.
         # `ends_after` adds two timeouts of the watchdog to `isolation`, because a feed can be late by one.
-        self._isolation: Final = round(self._promise.ends_after / 1.5) or isolation
+        self._isolation: Final = round(self.promise.ends_after / 1.5) or isolation
         self._watchdog: corral.Watchdog | None = None
-        self._arm_at = 0.0
-        self._killed: Final[set[Entry]] = set()  # Each kill is logged only once.
+        self._open_at = 0.0
+        self._signalled: Final[set[str]] = set()  # This process has sent SIGSTOP to the guests with these UUIDs.
 
     async def run(self) -> None:
         """Runs until it is cancelled."""
@@ -61,49 +68,90 @@ class Keeper:
                 async with asyncio.timeout(period):
                     if self.cluster is not None:
                         self._learn(began, await self.cluster.host())
-            if self._promise.ends_after:
-                self._guard()
+            self.guard()
             await asyncio.sleep(began + period - self._clock())
 
     def _learn(self, asked_at: float, host: corral.HostState) -> None:
-        promise = replace(self._promise, contact=max(self._promise.contact, asked_at - host.isolated))
-        self._promise = promise
+        """Notes the last contact with the cluster, and whether this host needs a watchdog and has one."""
+        promise = self.promise = replace(self.promise, contact=max(self.promise.contact, asked_at - host.isolated))
         if not promise.ends_after and set(host.proofs) <= set(OFF_PROOFS):
-            self._promise = replace(promise, problem="")
+            self.promise = replace(promise, can_arm=False, problem="")
         elif not promise.ends_after and "waited" in host.proofs and not self._device:
-            self._promise = replace(promise, problem=TAKEN)
-        elif not promise.ends_after and host.has_lease:
-            self._arm()
-        with suppress(OSError):  # An earlier promise is still true.
-            self._ledger.set_promise(self._promise)
+            self.promise = replace(promise, can_arm=False, problem=TAKEN)
+        elif not promise.ends_after and not promise.can_arm and host.has_lease:
+            self._open()  # This is only a test if the host has no guests, because `guard` then disarms it.
+        self._publish(self.promise)
 
-    def _arm(self) -> None:
-        if self._clock() < self._arm_at:
+    def _publish(self, promise: Promise) -> bool:
+        """Stores the promise for the service, and returns whether that has worked. An earlier one stays true."""
+        self.promise = promise
+        with suppress(OSError):
+            self._ledger.set_promise(promise)
+            return True
+        return False
+
+    def _entries(self) -> dict[str, Entry]:
+        return {uuid: entry for uuid, entry in self._ledger.entries().items() if entry.boot == self._boot}
+
+    def guard(self) -> None:
+        """Halts or continues the guests, and then feeds, arms or disarms the watchdog."""
+        entries = self._entries()
+        if self.promise.ends_after:
+            self._halt_or_resume(entries)
+        if self._watchdog is not None:
+            self._watchdog.feed()
+        elif self.promise.ends_after or (entries and self.promise.can_arm):
+            self._open()  # Opening feeds the watchdog, so a restarted keeper does it only after it has halted guests.
+        if self._watchdog is None:
             return
-        self._arm_at = self._clock() + ARM_AGAIN_S
+        # The service writes an entry and then reads the promise. So the entries are read again after the withdrawal.
+        if not entries and self._publish(replace(self.promise, ends_after=0)) and not self._entries():
+            self._watchdog.disarm()
+            self._watchdog = None
+        elif not self.promise.ends_after:
+            self._publish(replace(self.promise, ends_after=1.5 * self._isolation))
+
+    def _open(self) -> None:
+        if self._clock() < self._open_at:
+            return
         try:
             self._watchdog = self._open_watchdog(self._device or WATCHDOG, self._isolation // 4)
         except corral.ClusterError as error:
-            self._promise = replace(self._promise, problem=str(error))
+            self._open_at = self._clock() + OPEN_AGAIN_S
+            self._publish(replace(self.promise, can_arm=False, problem=str(error)))
         else:
-            self._promise = replace(self._promise, ends_after=1.5 * self._isolation, problem="")
+            self.promise = replace(self.promise, can_arm=True, problem="")
 
-    def _guard(self) -> None:
-        now, contact = self._clock(), self._promise.contact
-        for entry in self._ledger.entries().values() if now - contact >= self._isolation else ():  # GUEST-6
-            # A start is admitted by a write to the datastore, so it proves a contact that the keeper may have missed.
-            if now - entry.since >= self._isolation and self._ledger.kill(entry) and entry not in self._killed:
-                self._killed.add(entry)
-                log.error("the guest %r is killed: this host has been isolated for %.0f s", entry.name, now - contact)
-        if now - contact < self._isolation:
-            self._killed.clear()
-        if self._watchdog is None:  # Opening feeds the watchdog, so a restarted keeper opens it only after the kills.
-            self._arm()
-        else:
-            self._watchdog.feed()
+    def _halt_or_resume(self, entries: Mapping[str, Entry]) -> None:
+        """Keeps each guest halted that another host may soon start (GUEST-6). The time `since` of an entry proves a
+        contact too, because the service has written the record after it. Only that proof lets a guest continue."""
+        now, earlier = self._clock(), self.promise.halted
+        is_isolated = now - self.promise.contact >= self._isolation
+        unconfirmed = ((uuid, entry.name) for uuid, entry in entries.items() if now - entry.since >= self._isolation)
+        due = {
+            uuid: name for uuid, name in unconfirmed if uuid in earlier or (is_isolated and self._qemus.exists(name))
+        }
+        for uuid in sorted(earlier.keys() - due.keys()):
+            self._qemus.resume(earlier[uuid])
+            self._signalled.discard(uuid)
+            log.info("the guest %r is not halted any more", earlier[uuid])
+        # The service must know of a halt before it happens, because libvirt calls such a guest running.
+        is_known = due == earlier or self._publish(replace(self.promise, halted=due))
+        for uuid, name in due.items():
+            if uuid not in self._signalled:
+                self._signalled.add(uuid)
+                self._qemus.halt(name)
+                log.error("the guest %r is halted, because this host has lost the cluster and its disks", name)
+            if not (is_known and self._qemus.is_halted(name)) and self._qemus.kill(name):  # GUEST-7
+                log.error("the guest %r is killed, because it cannot be kept halted", name)
 
     def disarm(self) -> None:
         """Disarms the watchdog. Call this only when no record of a running guest relies on `ends_after` any more."""
         self._ledger.set_promise(None)
         if self._watchdog is not None:
             self._watchdog.disarm()
+
+    def hand_over(self) -> None:
+        """Closes the watchdog and leaves it running, so that the next keeper can open it."""
+        if self._watchdog is not None:
+            self._watchdog.abandon()

@@ -1,32 +1,31 @@
 """The notes of this host, on its own disk. They are available while the datastore is not.
 
-The service writes an entry before a guest may run here, and the keeper ends the guests that have one. An entry also
+The service writes an entry before a guest may run here, and the keeper guards the guests that have one. An entry also
 keeps the end of its guest until the record has it, so that a reboot does not turn a shutdown into a failure.
 """
 
-import fcntl
 import os
-import signal
-import struct
+import time
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, final
 
 import msgspec
 
+from corral.guests.hook import PROTECTED, listed_guests
 from corral.guests.records import End
 
-QEMU_STATE: Final = Path("/run/libvirt/qemu")
-FLOCK: Final = struct.Struct("hhqqi4x")
+SETTLED_S: Final = 1  # Two changes of a directory within a shorter time may leave it with the same time.
 
 
 class Entry(msgspec.Struct, frozen=True):
-    """A guest that may run here. `devices` has the device numbers of the mounts with which it has started."""
+    """A guest that may run here. This host has written its record at the time `since` or later."""
 
     name: str
     boot: str
     since: float
-    devices: tuple[str, ...]
+    devices: tuple[str, ...] = ()  # A keeper without GUEST_RULES ignores an entry that lacks this field.
     end: End | None = None
 
     def may_run(self, boot: str) -> bool:
@@ -34,51 +33,71 @@ class Entry(msgspec.Struct, frozen=True):
 
 
 class Promise(msgspec.Struct, frozen=True):
-    """The keeper's promise to kill the guests within `ends_after` seconds of an isolation. If `ends_after` is 0, it has
-    no watchdog, and `problem` may give the cause. `contact` is the last time at which this host was certainly not
-    isolated."""
+    """The keeper's promise to halt the guests within `ends_after` seconds of an isolation. While `ends_after` is 0, its
+    watchdog does not run. With `can_arm` it starts that for the first entry, and otherwise `problem` may give the
+    cause.
+
+    `contact` is the last time at which this host was certainly not isolated. `halted` has the name of each guest that
+    the keeper has halted, by UUID."""
 
     ends_after: float = 0
     contact: float = 0
     problem: str = ""
+    can_arm: bool = False
+    halted: dict[str, str] = {}
 
 
 @final
 class Ledger:
-    """Keeps the entries in the directory `state`, which outlasts a reboot, and the promise in `runtime`."""
+    """Keeps the entries in the directory `state`, which outlasts a reboot, and the promise in `runtime`. `wake_keeper`
+    lets the keeper read the entries at once."""
 
-    def __init__(self, state: Path, runtime: Path) -> None:
+    def __init__(self, state: Path, runtime: Path, wake_keeper: Callable[[], object] = lambda: None) -> None:
+        self.wake_keeper: Final = wake_keeper
         self._state: Final = state
+        self._edits: Final = state / "edits"
         self._promise: Final = runtime / "promise"
+        self._cached: tuple[int | None, dict[str, Entry]] = None, {}
 
     def entries(self) -> dict[str, Entry]:
-        found = {}
-        for path in (each for each in self._state.iterdir() if each.suffix == ".json"):
-            with suppress(FileNotFoundError, msgspec.DecodeError):
-                found[path.stem] = msgspec.json.decode(path.read_bytes(), type=Entry)
-        return found
+        """Returns the entries by UUID. It reads the disk only after a change, because that disk may be on the SAN."""
+        changed = self._state.stat().st_mtime_ns
+        if changed != self._cached[0]:
+            found, is_settled = {}, abs(time.time() - changed / 1e9) > SETTLED_S
+            for path in (each for each in self._state.iterdir() if each.suffix == ".json"):
+                with suppress(FileNotFoundError, msgspec.DecodeError):
+                    found[path.stem] = msgspec.json.decode(path.read_bytes(), type=Entry)
+            self._cached = changed if is_settled else None, found
+        return dict(self._cached[1])
 
     def put(self, uuid: str, entry: Entry | None) -> None:
-        path, new = self._state / f"{uuid}.json", self._state / "new"
         if entry is None:
-            path.unlink(missing_ok=True)
-            return
-        with new.open("wb") as file:
-            file.write(msgspec.json.encode(entry))
-            file.flush()
-            os.fsync(file.fileno())
-        new.replace(path)
-        directory = os.open(self._state, os.O_RDONLY)
-        try:
-            os.fsync(directory)
-        finally:
-            os.close(directory)
+            (self._state / f"{uuid}.json").unlink(missing_ok=True)
+        else:
+            _write(self._state / f"{uuid}.json", msgspec.json.encode(entry))
+
+    def protected(self) -> set[str] | None:
+        """Returns the UUIDs of the guests that had a record at the last reading, or None before the first one."""
+        return listed_guests(str(self._state))
+
+    def set_protected(self, uuids: Collection[str]) -> None:
+        _write(self._state / PROTECTED, "".join(f"{uuid}\n" for uuid in sorted(uuids)).encode())
+
+    def keep_edit(self, uuid: str, digest: str, xml: str) -> None:
+        """Stores a definition that is about to be removed from libvirt. It stays until the operator deletes it."""
+        self._edits.mkdir(0o700, exist_ok=True)
+        _sync(self._state)
+        _write(self._edits / f"{uuid}.{digest}.xml", xml.encode())
+
+    def edits(self) -> list[tuple[str, str]]:
+        """Returns the UUID and the path of each definition that `keep_edit` has stored."""
+        return [(path.name.partition(".")[0], str(path)) for path in sorted(self._edits.glob("*.xml"))]
 
     def promise(self) -> Promise:
         try:
             return msgspec.json.decode(self._promise.read_bytes(), type=Promise)
         except FileNotFoundError:
-            return Promise(problem="its watchdog is not armed yet")
+            return Promise(problem="its watchdog is not tested yet")
 
     def set_promise(self, promise: Promise | None) -> None:
         if promise is None:
@@ -87,13 +106,19 @@ class Ledger:
         self._promise.with_suffix(".new").write_bytes(msgspec.json.encode(promise))
         self._promise.with_suffix(".new").replace(self._promise)
 
-    def kill(self, entry: Entry) -> bool:
-        """Sends SIGKILL to the QEMU of a guest, and returns whether there is one. That needs no answer from libvirt,
-        because QEMU holds a lock on its pid file. A killed process may wait for its disk, but runs the guest no
-        more."""
-        with suppress(FileNotFoundError, ProcessLookupError), (QEMU_STATE / f"{entry.name}.pid").open("rb") as file:
-            kind, *_, pid = FLOCK.unpack(fcntl.fcntl(file, fcntl.F_GETLK, FLOCK.pack(fcntl.F_WRLCK, 0, 0, 0, 0)))
-            if kind != fcntl.F_UNLCK and pid > 0:
-                os.kill(pid, signal.SIGKILL)
-                return True
-        return False
+
+def _write(path: Path, content: bytes) -> None:
+    with path.with_name("new").open("wb") as file:
+        file.write(content)
+        file.flush()
+        os.fsync(file.fileno())
+    path.with_name("new").replace(path)
+    _sync(path.parent)
+
+
+def _sync(directory: Path) -> None:
+    descriptor = os.open(directory, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)

@@ -12,19 +12,24 @@ from msgspec.structs import replace
 import corral
 from corral.guests.hypervisor import Hypervisor
 from corral.guests.ledger import Entry, Ledger
-from corral.guests.records import OFF_PROOFS, Definition, Domain, End, Records, Testimony
+from corral.guests.qemu import Qemus
+from corral.guests.records import OFF_PROOFS, PAUSED, Domain, End, Finding, Records, Testimony
 
 LIBVIRT_S: Final = 15  # libvirt counts as hanging after this time.
-GRACE_SHARE: Final = 5 / 6  # A planned restart may take this share of the time after which the keeper kills.
-EVACUATE_S: Final = 120
+GRACE_SHARE: Final = 5 / 6  # A planned restart may take this share of the time after which the keeper halts guests.
+ARM_S: Final = 10  # A start waits at most this long for the keeper.
+RETRY_IO_S: Final = 10
+EVACUATION_S: Final = 300
+HALTED: Final = "its host has lost the cluster and its disks, and lets it continue when it has written its record"
 
 log = logging.getLogger("corral.guests")
 
 
 class Machine(NamedTuple):
     """The settings and the facts of this machine. `clock` includes suspensions, and is the same in all processes.
-    `devices` returns the device number of each mount point of corral. An empty `uri` stands for qemu+ssh to this
-    host."""
+    `devices` returns the device number of each mount point of corral. An empty `address` stands for that of the node,
+    and an empty `uri` for qemu+ssh to the address. The guests have `evacuation` seconds to leave a host that shuts
+    down."""
 
     datastore: str
     boot: str
@@ -34,6 +39,9 @@ class Machine(NamedTuple):
     clock: Callable[[], float]
     time_of_day: Callable[[], float]
     devices: Callable[[], dict[str, str]]
+    qemus: Qemus
+    address: str = ""
+    evacuation: int = EVACUATION_S
 
 
 class Observation(NamedTuple):
@@ -43,6 +51,8 @@ class Observation(NamedTuple):
 
 @final
 class LocalHost:
+    """The facts of this host, and its entries in the ledger. `promise` is the last known one of the keeper."""
+
     def __init__(self, cluster: corral.Cluster, hypervisor: Hypervisor, ledger: Ledger, machine: Machine) -> None:
         self._cluster: Final = cluster
         self._hypervisor: Final = hypervisor
@@ -52,27 +62,42 @@ class LocalHost:
         self._evacuated: Final[set[str]] = set()
         self.state = corral.HostState(has_lease=False, isolated=0, proofs=(), standby=False)
         self.promise = ledger.promise()
-        self.mounts: dict[str, corral.Mount] = {}  # This and the next two leave out the mounts that have failed.
-        self.places: dict[str, str] = {}  # This maps each mount point to its datastore, also for bind mounts.
-        self._devices: dict[str, str] = {}
+        self.protected = ledger.protected()
+        self.mounts: dict[str, corral.Mount] = {}  # This has the mounts that have not failed, by their datastores.
+        self._datastores: dict[str, str] | None = None  # This has the same ones by their device numbers.
+        self._io_errors: dict[str, str] = {}
         self.seen = Observation(None, {})
         self._libvirt_problem = "its libvirt has not answered yet"
 
+    async def read_state(self) -> None:
+        self.promise, self.state = self._ledger.promise(), await self._cluster.host()
+
     async def find_mounts(self) -> None:
-        """Reads the mounts, and kills each guest whose mount has ended. Usually `lost=kill` has done that already."""
-        began, self.promise = self._machine.clock(), self._ledger.promise()
-        self.state, mounts = await self._cluster.host(), await self._cluster.mounts()
+        """Reads the mounts. If one has ended, it kills each guest that has a file of it open (GUEST-7). Usually
+        `lost=kill` has done that already."""
+        began, mounts = self._machine.clock(), await self._cluster.mounts()
         devices = self._machine.devices()
-        failed = {devices.get(each.path) for each in mounts if each.state == "failed"}
+        failed = {devices[each.path] for each in mounts if each.state == "failed" and each.path in devices}
         self.mounts = {each.filesystem: each for each in mounts if each.state != "failed" and each.path in devices}
-        self._devices = {name: devices[each.path] for name, each in self.mounts.items()}
-        names = {device: name for name, device in self._devices.items()}
-        self.places = {path: names[device] for path, device in devices.items() if device in names}
-        alive = set(devices.values()) - failed
-        for entry in self.entries.values():
-            has_lost = entry.boot == self._machine.boot and entry.since < began and not alive.issuperset(entry.devices)
-            if has_lost and self._ledger.kill(entry):
-                log.error("the guest %r is killed, because its mount has ended", entry.name)
+        earlier, self._datastores = self._datastores, {devices[each.path]: name for name, each in self.mounts.items()}
+        if earlier is not None and earlier.keys() <= self._datastores.keys() and not failed:
+            return
+        entries = [each for each in self.entries.values() if each.boot == self._machine.boot and each.since < began]
+        with suppress(TimeoutError):
+            async with asyncio.timeout(LIBVIRT_S):
+                names = [each.name for each in entries]
+                lost = await self._machine.qemus.with_failed_files(names, self._datastores.keys(), failed)
+                for entry in (each for each in self.entries.values() if each.name in lost and each.since < began):
+                    self.kill(entry.name, "its mount has failed")
+
+    def kill(self, name: str, reason: str) -> None:
+        if self._machine.qemus.kill(name):
+            log.error("the guest %r is killed, because %s", name, reason)
+
+    def places(self) -> dict[str, str]:
+        """Returns the datastore of each mount point that has not failed, also of bind mounts."""
+        known = self._datastores or {}
+        return {path: known[device] for path, device in self._machine.devices().items() if device in known}
 
     def usable_datastores(self) -> tuple[str, ...]:
         return tuple(name for name in sorted(self.mounts) if not self.lack_of(name))
@@ -91,8 +116,15 @@ class LocalHost:
     def problems(self) -> Iterator[str]:
         """Yields the reasons why this host cannot run protected guests."""
         yield from filter(None, (self.lack_of(self._machine.datastore), self._libvirt_problem))
-        if not self.promise.ends_after and not set(self.state.proofs[:1]) & set(OFF_PROOFS):
-            yield f"it is not fenced by power, and {self.promise.problem or 'has no watchdog'}"
+        if not (self.promise.ends_after or self.promise.can_arm or set(self.state.proofs) <= set(OFF_PROOFS)):
+            yield f"not all of its fence methods switch it off, and {self.promise.problem or 'it has no watchdog'}"
+
+    def findings(self) -> Iterator[Finding]:
+        """Yields the guests that stand still here, although libvirt has a QEMU for them."""
+        if self.promise.halted:
+            yield Finding(PAUSED, HALTED, tuple(sorted(self.promise.halted.values())))
+        for name, error in self._io_errors.items():
+            yield Finding(PAUSED, f"{error}, and it continues when that cause is removed", (name,))
 
     async def observe(self) -> Observation:
         began, entries = self._machine.clock(), dict(self.entries)
@@ -100,6 +132,9 @@ class LocalHost:
         try:
             async with asyncio.timeout(LIBVIRT_S):
                 domains = await self._hypervisor.domains()
+                self.promise = self._ledger.promise()
+                for uuid in self.promise.halted.keys() & domains.keys():  # GUEST-1
+                    domains[uuid] = domains[uuid]._replace(is_up=False)
                 seen = Observation(self._testimony(began, domains, entries), domains)
                 await self._hypervisor.check_hook()
         except (corral.ClusterError, TimeoutError) as error:
@@ -120,30 +155,64 @@ class LocalHost:
         ends |= {uuid: entry.end for uuid, entry in self.entries.items() if entry.end}
         return Testimony(began, active, ends)
 
-    async def evacuate(self) -> None:
-        """Shuts the protected guests down before the host shuts down. After EVACUATE_S it kills the rest, which works
-        even if libvirt hangs."""
-        deadline = self._machine.clock() + EVACUATE_S
-        while active := [uuid for uuid, entry in self.entries.items() if entry.may_run(self._machine.boot)]:
-            self._evacuated.update(active)
+    async def retry_io(self) -> None:
+        """Continues the guests that are paused for an I/O error, until it is cancelled. QEMU pauses a guest again if
+        the cause is still there."""
+        while True:
+            errors = {}
+            for uuid, domain in self.seen.domains.items():
+                if domain.has_io_error and domain.is_up and uuid in self.entries:
+                    errors[domain.name] = "a request of a disk has failed"
+                    with suppress(corral.ClusterError, TimeoutError):
+                        async with asyncio.timeout(LIBVIRT_S):
+                            errors[domain.name] = await self._hypervisor.retry_io(uuid) or errors[domain.name]
+            self._io_errors = errors
+            await asyncio.sleep(RETRY_IO_S)
+
+    def active(self) -> list[str]:
+        """Returns the UUIDs of the protected guests that may be running here."""
+        return [uuid for uuid, entry in self.entries.items() if entry.may_run(self._machine.boot)]
+
+    async def shut_down(self, deadline: float, spared: Collection[str]) -> None:
+        """Shuts the protected guests down before the host shuts down. It waits with those that are in `spared`, which
+        the caller may change. At the deadline it kills the rest, which works even if libvirt hangs."""
+        while active := self.active():
             for uuid in active:
-                if self._machine.clock() < deadline:
+                if self._machine.clock() >= deadline and uuid in self.entries:
+                    self._evacuated.add(uuid)
+                    self.kill(self.entries[uuid].name, "its host shuts down")
+                    self.note_end(uuid, End.EVACUATED)
+                elif uuid not in spared:
+                    self._evacuated.add(uuid)
                     with suppress(corral.ClusterError, TimeoutError):
                         async with asyncio.timeout(2):
                             await self._hypervisor.stop(uuid, force=False)
-                elif uuid in self.entries:
-                    self._ledger.kill(self.entries[uuid])
-                    self.note_end(uuid, End.EVACUATED)
             await asyncio.sleep(2)
 
     # -- the ledger
 
-    def note_start(self, definition: Definition, since: float) -> None:
+    def note_start(self, uuid: str, name: str, since: float) -> None:
         """Notes in the ledger that a guest may run here. Raises OSError if that fails, because the keeper could not
-        kill a guest without this entry."""
-        devices = tuple(self._devices[name] for name in definition.datastores if name in self._devices)
-        self._ledger.put(definition.uuid, entry := Entry(definition.name, self._machine.boot, since, devices))
-        self.entries[definition.uuid] = entry
+        halt a guest without this entry."""
+        self._ledger.put(uuid, entry := Entry(name, self._machine.boot, since))
+        self.entries[uuid] = entry
+
+    async def wait_guarded(self) -> None:
+        """Waits after `note_start` until the keeper has armed its watchdog, if it has one. Raises ClusterError."""
+        deadline = self._machine.clock() + ARM_S
+        while (promise := self._ledger.promise()).can_arm and not promise.ends_after:
+            if self._machine.clock() > deadline:
+                raise corral.TimedOut("the service corral-guests has not armed its watchdog; restart that service")
+            self._ledger.wake_keeper()
+            await asyncio.sleep(0.01)
+        self.promise = promise
+
+    def note_confirmed(self, uuid: str, since: float) -> None:
+        """Notes that the record of a halted guest was written after the time `since`, so that the keeper continues
+        it."""
+        if uuid in self.entries:
+            self._put(uuid, replace(self.entries[uuid], since=since))
+            self._ledger.wake_keeper()
 
     def note_end(self, uuid: str, end: End | None) -> None:
         """Notes the end of a protected guest, or with None that it runs."""
@@ -151,8 +220,13 @@ class LocalHost:
         if uuid in self.entries and self.entries[uuid].end != end:
             self._put(uuid, replace(self.entries[uuid], end=end))
 
-    def forget(self, records: Records, read_at: float, node: int, active: Collection[str]) -> None:
-        """Removes the entries of guests that are not protected, or whose end is recorded."""
+    def follow(self, records: Records, read_at: float, node: int, active: Collection[str]) -> None:
+        """Removes the entries of guests that are not protected, or whose end is recorded. It also notes which guests
+        are protected, for the time when their records cannot be read."""
+        if self.protected != (protected := {*records.guests, *records.damaged}):
+            self.protected = protected
+            with suppress(OSError):
+                self._ledger.set_protected(protected)
         for uuid, entry in list(self.entries.items()):
             guest = records.guests.get(uuid)
             is_needed = uuid in records.damaged or (guest is not None and (guest.runner_on(node) or uuid in active))

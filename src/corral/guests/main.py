@@ -4,6 +4,9 @@
 
 The keeper is the parent, and starts the service again whenever it ends. A failure of the mount kills or bars a process
 that has written there, and bars its parent in the same session too. So the service has a session of its own.
+
+A stop must be written into the records of the running guests. While their datastore is away, a second keeper outside
+the unit of systemd takes over and waits for that. The next start of the unit replaces it.
 """
 
 import asyncio
@@ -19,7 +22,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, TextIO
 
 import msgspec
 
@@ -27,14 +30,15 @@ import corral
 from corral.guests import hook
 from corral.guests.admission import Admission
 from corral.guests.hypervisor import Hypervisor, load_libvirt
-from corral.guests.keeper import ISOLATION_S, Keeper
+from corral.guests.keeper import ISOLATION_S, Keeper, Tools
 from corral.guests.ledger import Ledger
-from corral.guests.local import Machine
+from corral.guests.local import EVACUATION_S, Machine
+from corral.guests.qemu import Qemus
 from corral.guests.requests import Requests
 from corral.guests.service import Service
 from corral.guests.store import RECORD_MAX, Store
 
-STATE: Final = Path("/var/lib/corral-guests")
+STATE: Final = Path(hook.STATE)
 RUNTIME: Final = Path("/run/corral-guests")
 HOOK: Final = Path("/etc/libvirt/hooks/qemu.d/corral")
 SYSTEM_PYTHON: Final = "/usr/bin/python3"
@@ -48,12 +52,19 @@ RECONNECT_S: Final = 3600
 SILENT_S: Final = 30  # A service whose loop stands still for so long is killed, because it may hold the lock.
 START_S: Final = 300  # Before its first sign of life it holds no lock, and an overloaded host loads its modules slowly.
 LAST_WRITES_S: Final = 10
+LIFE: Final = b"."  # The service sends these two bytes to the keeper.
+WAKE: Final = b"!"
+LEAVES: Final = "CORRAL_GUESTS_LEAVES"  # This variable of the environment marks the keeper that only finishes a stop.
+SCOPE: Final = (
+    "systemd-run", "--scope", "--quiet", "--collect", "--description=stop of corral-guests",
+    "--property=DefaultDependencies=no",
+)  # fmt: skip
 
 log = logging.getLogger("corral.guests")
 
 
 class Settings(msgspec.Struct, frozen=True):
-    """The options of `corral guest serve`. A `memory` of 0 and an empty `watchdog` or `uri` stand for the default."""
+    """The options of `corral guest serve`. A number of 0 and an empty text stand for the default."""
 
     socket: str
     datastore: str
@@ -61,6 +72,10 @@ class Settings(msgspec.Struct, frozen=True):
     memory: int = 0
     uri: str = ""
     isolation: int = ISOLATION_S
+    evacuation: int = EVACUATION_S
+    address: str = ""
+    bandwidth: int = 0
+    is_direct: bool = False
 
 
 def _clock() -> float:
@@ -80,6 +95,10 @@ def _systemctl(*words: str) -> str:
             ["systemctl", *words], capture_output=True, text=True, timeout=5, check=False
         ).stdout.strip()
     return ""
+
+
+async def _is_shutting_down() -> bool:
+    return await asyncio.to_thread(_systemctl, "is-system-running") == "stopping"
 
 
 async def _connect(socket: str) -> corral.Cluster:
@@ -109,16 +128,30 @@ def serve(settings: Settings, open_watchdog: Callable[[str, int], corral.Watchdo
     load_libvirt()
     for directory in (STATE, RUNTIME):
         directory.mkdir(0o700, exist_ok=True)
-    with (RUNTIME / "lock").open("w") as lock:
-        try:
+    with (RUNTIME / "lock").open("a+") as lock:
+        _take_lock(lock)
+        _install_hook()
+        asyncio.run(_keep(settings, Tools(_boot(), _clock, Qemus(), open_watchdog), lock))
+
+
+def _take_lock(lock: TextIO) -> None:
+    """Takes the lock that one keeper of a host has. A keeper that stops writes its pid into that file, and ends when it
+    gets SIGUSR1."""
+    deadline = time.monotonic() + LAST_WRITES_S
+    while True:
+        with suppress(BlockingIOError):
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
+            lock.truncate(0)
+            return
+        lock.seek(0)
+        if time.monotonic() > deadline or not (pid := lock.read()).isdecimal():
             raise corral.ConfigurationError(
                 "the service runs on this host already, and one serves all datastores; disable the other unit with "
                 "`systemctl disable --now corral-guests@NAME`"
-            ) from None
-        _install_hook()
-        asyncio.run(_keep(settings, open_watchdog))
+            )
+        with suppress(ProcessLookupError):
+            os.kill(int(pid), signal.SIGUSR1)
+        time.sleep(0.1)
 
 
 def _install_hook() -> None:
@@ -139,9 +172,11 @@ def _install_hook() -> None:
         _systemctl("--no-block", "try-reload-or-restart", unit)
 
 
-async def _keep(settings: Settings, open_watchdog: Callable[[str, int], corral.Watchdog]) -> None:
-    ledger, stopped, boot = Ledger(STATE, RUNTIME), _stop_event(), _boot()
-    keeper = Keeper(ledger, _clock, open_watchdog, settings.watchdog, settings.isolation)
+async def _keep(settings: Settings, tools: Tools, lock: TextIO) -> None:
+    ledger, stopped = Ledger(STATE, RUNTIME), _stop_event()
+    keeper = Keeper(ledger, tools, settings.watchdog, settings.isolation)
+    if LEAVES in os.environ:
+        stopped.set()
 
     async def connect() -> None:
         while True:
@@ -155,20 +190,35 @@ async def _keep(settings: Settings, open_watchdog: Callable[[str, int], corral.W
                 await cluster.close()
 
     async with asyncio.TaskGroup() as group:
-        tasks = [group.create_task(each) for each in (keeper.run(), connect(), _supervise(settings, stopped))]
+        tasks = [group.create_task(each) for each in (keeper.run(), connect(), _supervise(settings, stopped, keeper))]
         await stopped.wait()
+        asyncio.get_running_loop().add_signal_handler(signal.SIGUSR1, tasks[-1].cancel)
+        print(os.getpid(), end="", file=lock, flush=True)
+        has_successor = LEAVES in os.environ
         while not (await asyncio.wait(tasks[-1:], timeout=LAST_WRITES_S))[0]:
-            if not any(entry.may_run(boot) for entry in ledger.entries().values()):
+            if not keeper.promise.halted and not any(each.may_run(tools.boot) for each in ledger.entries().values()):
                 break
-            log.warning("the stop waits until the guests of this host have ended, or their records are written")
-        keeper.disarm()
+            if not has_successor and not await _is_shutting_down():
+                has_successor = True
+                _start_successor()
+        (keeper.hand_over if tasks[-1].cancelled() else keeper.disarm)()
+        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])  # Its handler ends before this process does.
         for task in tasks:
             task.cancel()
 
 
-async def _supervise(settings: Settings, stopped: asyncio.Event) -> None:
-    """Runs the service, and restarts it until it ends with status 0. The service writes a byte each second as a sign of
-    life. After `stopped` is set, each such byte is answered with SIGTERM."""
+def _start_successor() -> None:
+    """Starts the keeper that replaces this one, and finishes the stop. Until it is ready, this one goes on."""
+    log.warning("the records cannot be written now; the guests stay guarded in the background until they can")
+    scope = SCOPE if os.path.isdir("/run/systemd/system") else ()
+    with suppress(OSError):
+        command = [*scope, sys.executable, *sys.orig_argv[1:]]
+        os.posix_spawnp(command[0], command, os.environ | {LEAVES: "1"}, setsid=True)
+
+
+async def _supervise(settings: Settings, stopped: asyncio.Event, keeper: Keeper) -> None:
+    """Runs the service, and restarts it until it ends with status 0 and no guest is halted. The service writes a byte
+    each second as a sign of life. After `stopped` is set, each such byte is answered with SIGTERM."""
     while True:
         child = await asyncio.create_subprocess_exec(
             sys.executable, "-m", __name__, msgspec.json.encode(settings), stdin=subprocess.PIPE,
@@ -178,14 +228,16 @@ async def _supervise(settings: Settings, stopped: asyncio.Event) -> None:
         try:
             with suppress(TimeoutError, ProcessLookupError):
                 patience = START_S
-                while await asyncio.wait_for(child.stdout.read(100), patience):
+                while sent := await asyncio.wait_for(child.stdout.read(4096), patience):
                     patience = SILENT_S
+                    if WAKE in sent:
+                        keeper.guard()
                     if stopped.is_set():
                         os.kill(child.pid, signal.SIGTERM)
         finally:
             with suppress(ProcessLookupError):
                 os.kill(child.pid, signal.SIGKILL)
-        if await child.wait() == 0:
+        if await child.wait() == 0 and not keeper.promise.halted:
             return
         log.warning("the service has ended with status %s, and starts again", child.returncode)
         await asyncio.sleep(1)
@@ -212,7 +264,7 @@ async def _answer_hook(admission: Admission, reader: asyncio.StreamReader, write
 
 async def _show_life() -> None:
     while True:
-        os.write(1, b".")
+        os.write(1, LIFE)
         await asyncio.sleep(1)
 
 
@@ -222,20 +274,26 @@ async def _run_service(settings: Settings) -> None:
     total = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
     memory = settings.memory or total - min(HOST_MEMORY, total // 4)
     machine = Machine(
-        settings.datastore, _boot(), memory, settings.isolation, settings.uri, _clock, time.time, hook.corral_mounts
-    )
+        settings.datastore, _boot(), memory, settings.isolation, settings.uri, _clock, time.time, hook.corral_mounts,
+        Qemus(), settings.address, settings.evacuation,
+    )  # fmt: skip
     async with asyncio.TaskGroup() as tasks:
         tasks.create_task(_show_life())
         cluster = await _connect(settings.socket)
         hypervisor = Hypervisor(
-            "qemu:///system", lambda *event: loop.call_soon_threadsafe(service.guest_changed, *event)
-        )
-        service: Service = Service(cluster, hypervisor, Store(), Ledger(STATE, RUNTIME), machine)
-        tasks.create_task(service.run(Requests(service).answer))
+            "qemu:///system", lambda *event: loop.call_soon_threadsafe(service.guest_changed, *event),
+            settings.bandwidth, is_direct=settings.is_direct,
+        )  # fmt: skip
+        ledger = Ledger(STATE, RUNTIME, partial(os.write, 1, WAKE))
+        service: Service = Service(cluster, hypervisor, Store(), ledger, machine)
+        requests = Requests(service)
+        tasks.create_task(service.run(requests.answer))
         await service.joined.wait()
         await asyncio.start_unix_server(partial(_answer_hook, Admission(service)), RUNTIME / "hook")
         await stopped.wait()
-        await service.leave(with_host=_systemctl("is-system-running") == "stopping")
+        if is_shutting_down := await _is_shutting_down():
+            await requests.mover.evacuate()
+        await service.leave(is_empty=is_shutting_down)
         os._exit(0)  # A thread may wait for libvirt or for a datastore.
 
 

@@ -11,13 +11,14 @@ import msgspec
 
 import corral
 from corral.guests.hypervisor import JOB_S
-from corral.guests.records import NAME
+from corral.guests.records import NAME, PRIORITY_MAX, VERSION
 from corral.guests.requests import Reply, Request
 from corral.guests.status import ACTIVE, NO_SERVICE, GuestStatus, Overview, overview
 
 ANSWER_S: Final = 60
 PEER_S: Final = 5
 POLL_S: Final = 0.2
+ATTEMPTS: Final = 3  # `start` stops waiting after so many failed starts.
 AGAIN_S: Final = 5  # A guest that still boots ignores the request to shut down, so that is repeated.
 
 
@@ -94,27 +95,42 @@ class Operations:
             await asyncio.sleep(POLL_S)
         return True
 
-    async def protect(self, name: str, priority: int) -> list[str]:
+    async def protect(
+        self, name: str, priority: int | None, apart: str | None = None, allowed: tuple[int, ...] | None = None
+    ) -> list[str]:
+        """Protects a guest, or changes its settings. A setting of None stays as it is."""
         seen = await self._overview()
+        known = next(
+            (each for each in seen.guests if each.name == name),
+            GuestStatus(name, "stopped", priority=PRIORITY_MAX // 2),
+        )
+        priority, rule = known.priority if priority is None else priority, known.hosts if allowed is None else allowed
         hosts = [node for node, status in seen.hosts.items() if not status.host.is_away]
         reasons = [f"{self._label(node)}: its service corral-guests does not report" for node in seen.silent]
+        for node in (
+            node for node, status in seen.hosts.items() if status.host.version < VERSION and (apart or allowed)
+        ):
+            reasons.append(f"{self._label(node)}: its service corral-guests knows no rules; upgrade and restart it")
+        reasons += [
+            f"{self._label(node)}: it runs no service corral-guests" for node in allowed or () if node not in seen.hosts
+        ]
         reasons += [f"{self._label(node)}: {each}" for node in hosts if (each := seen.hosts[node].host.problem)]
         reasons += ["fewer than two hosts run the service corral-guests; start it on all of them"] * (len(hosts) < 2)
         if not reasons:
             node, found = self._owner(name, {node: await self._ask(node, Request("find", name)) for node in hosts})
             causes: dict[str, list[str]] = {}
-            for host in hosts:
+            for host in (each for each in hosts if each in rule or each == node or not rule):
                 for line in (await self._ask(host, Request("check", name, found.xml))).lines:
                     causes.setdefault(line, []).append(self._label(host))
             reasons = [f"{', '.join(labels)}: {line}" for line, labels in causes.items()]
         if reasons:
             raise corral.ClusterError(f"the guest {name} cannot be protected. {'. '.join(reasons)}")
-        await self._ask(node, Request("protect", name, found.xml, priority))
+        await self._ask(node, Request("protect", name, found.xml, priority, apart=apart, hosts=allowed))
 
         def is_shown(guest: GuestStatus | None) -> bool:
-            return (
-                guest is not None and guest.priority == priority and not (found.is_active and guest.state == "stopped")
-            )
+            if guest is None or (found.is_active and guest.state == "stopped"):
+                return False
+            return (guest.priority, guest.hosts) == (priority, rule) and apart in (None, guest.apart)
 
         if not await self._until(name, is_shown, ANSWER_S):
             raise corral.TimedOut(f"the guest {name} has a record, but no host reports it; see `corral health`")
@@ -122,7 +138,7 @@ class Operations:
             self._tell(
                 f"no service corral-guests runs on {', '.join(others)}; start it there if that node runs libvirt"
             )
-        return [f"the guest {name} is protected by {', '.join(map(self._label, hosts))}"]
+        return [f"the guest {name} is protected by {', '.join(map(self._label, rule or hosts))}"]
 
     def _owner(self, name: str, replies: dict[int, Reply]) -> tuple[int, Reply]:
         """Returns the host on which the guest runs, or else the only one that has its definition."""
@@ -148,8 +164,10 @@ class Operations:
         await self._ask(node, Request("start", name, force=force))
 
         def has_result(guest: GuestStatus | None) -> bool:
-            is_new = guest is not None and guest.version > before.version
-            return guest is not None and (guest.state == "running" or (is_new and guest.state in ("failed", "stopped")))
+            if guest is None or guest.state in ("running", "paused"):
+                return guest is not None
+            keeps_failing = guest.state == "waiting" and guest.attempts >= ATTEMPTS
+            return guest.version > before.version and (keeps_failing or guest.state in ("failed", "stopped"))
 
         await self._until(name, has_result, seconds)
         guest, _ = await self._find(name)
@@ -172,7 +190,7 @@ class Operations:
 
     async def _host_of(self, name: str) -> int:
         guest, _ = await self._find(name)
-        if guest.state != "running":
+        if guest.state not in ("running", "paused"):
             raise corral.ClusterError(f"the guest {name} is {guest.state}, and this command needs a running one")
         return guest.node
 
@@ -191,5 +209,19 @@ class Operations:
         return reply.lines
 
     async def drain(self) -> list[str]:
-        """Migrates one guest from this node, and returns no line if none is left."""
+        """Moves one guest from this node, and returns no line if none is left."""
         return (await self._ask(self.members.me, Request("drain"))).lines
+
+    async def bring_back(self, name: str) -> list[str]:
+        """Returns a guest to this node after its maintenance. For a stopped guest, only the definition moves."""
+        guest, host = await self._find(name)
+        if guest.node not in (0, self.members.me):
+            await self._ask(host, Request("migrate", name, node=self.members.me), JOB_S + ANSWER_S)
+        if not await self._until(name, lambda guest: guest and guest.node == self.members.me, ANSWER_S):
+            raise corral.TimedOut(f"{name}: it has not arrived; see `corral guest list`")
+        return [f"the guest {name} is back"]
+
+    async def let_stay(self, name: str) -> list[str]:
+        """Forgets the host that a guest has left for a maintenance."""
+        await self._ask((await self._find(name))[1], Request("stay", name))
+        return [f"the guest {name} stays where it is"]

@@ -1,8 +1,16 @@
-"""Copies the definition of each guest from the libvirt of its home into its record, and removes it on other hosts."""
+"""Keeps the definition in each record and the copies in the libvirt of this host in agreement.
+
+Only the home of a guest has a copy, and every change of that copy is recorded. A host removes its copy when another one
+becomes the home, and cannot become the home again before that. So an old copy never replaces the record (GUEST-4).
+
+GUEST-9  No edit of a definition, no snapshot and no checkpoint is deleted. It is recorded, or it is kept in a file and
+         reported.
+"""
 
 import asyncio
 import logging
-from contextlib import suppress
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from typing import Final, final
 
 from msgspec.structs import replace
@@ -10,8 +18,19 @@ from msgspec.structs import replace
 import corral
 from corral.guests import definition as definitions
 from corral.guests.hypervisor import Hypervisor
+from corral.guests.ledger import Ledger
 from corral.guests.local import LocalHost, Observation
-from corral.guests.records import Definition, Records
+from corral.guests.records import (
+    CANNOT_SEND,
+    CANNOT_START,
+    KEPT_EDIT,
+    Copy,
+    Definition,
+    Domain,
+    Finding,
+    Guest,
+    Records,
+)
 from corral.guests.store import Store
 
 LIMIT_S: Final = 3  # The work that takes longer is continued in the next step.
@@ -21,53 +40,129 @@ log = logging.getLogger("corral.guests")
 
 @final
 class Recorder:
-    """The recorder skips the guests in `busy`, because a command is changing their definitions."""
+    """The recorder skips the guests in `busy`, because a command is changing their definitions. Those in `migrating` do
+    not get their snapshots back. It examines the files of those in `suspicious` once more. `findings` has its errors,
+    and the edits that it has kept."""
 
-    def __init__(self, hypervisor: Hypervisor, store: Store, local: LocalHost) -> None:
+    def __init__(self, hypervisor: Hypervisor, store: Store, local: LocalHost, ledger: Ledger) -> None:
         self._hypervisor: Final = hypervisor
         self._store: Final = store
         self._local: Final = local
+        self._ledger: Final = ledger
         self.busy: Final[set[str]] = set()
+        self.migrating: Final[set[str]] = set()
+        self.suspicious: Final[set[str]] = set()
+        self._errors: dict[str, Finding] = {}
+        self.findings: tuple[Finding, ...] = ()
 
     async def definitions(self, me: int, records: Records, seen: Observation) -> dict[str, Definition]:
         """Returns the definitions that this host should record (GUEST-4)."""
-        names = {}
-        for uuid, domain in seen.domains.items():
-            guest = records.guests.get(uuid)
-            if guest and uuid not in self.busy and self._local.mounts.keys() >= {*guest.definition.datastores}:
-                is_at_home = domain.end and guest.home == me and not guest.runners_beside(me)
-                if domain.is_up or is_at_home:
-                    names[uuid] = domain.name
-        found, unchanged = {}, []
+        guests = (guest for uuid, guest in records.guests.items() if uuid not in self.busy and seen.testimony)
+        own = {guest.uuid: guest for guest in guests if _is_own(guest, me, seen)}
+        self._errors, found, unchanged = {}, {}, []
         with suppress(corral.ClusterError, OSError):
             async with asyncio.timeout(LIMIT_S):
-                for uuid, (live, stored) in (await self._hypervisor.definitions(names) if names else {}).items():
-                    guest, old = records.guests[uuid], records.guests[uuid].definition
-                    new = (
-                        definitions.for_restart(live, stored or replace(old, obstacle="", is_saved=False))
-                        if live
-                        else stored
-                    )
-                    if new is None or seen.domains[uuid].is_up != (live is not None):
+                names = {uuid: seen.domains[uuid].name for uuid in own if uuid in seen.domains}
+                for uuid, copy in (await self._hypervisor.copies(names) if names else {}).items():
+                    if seen.domains[uuid].is_up != (copy.live is not None):
                         continue
-                    if live and (stored is None or (guest.home != me and new is live)):
-                        await self._hypervisor.define(new.xml)  # A migration has not brought its stored definition.
-                    if (new.xml, new.is_saved) != (old.xml, old.is_saved) or new.obstacle or old.obstacle:
-                        new = await self._store.examine(new, self._local.places, records.disks_beside(uuid))
-                        found[uuid] = new if live or new.disks != old.disks else replace(new, backing=old.backing)
-                    elif live and old.backing:
-                        unchanged.append(old)
+                    if new := await self._changed(me, own[uuid], copy, records):
+                        found[uuid] = new
+                    elif copy.live and own[uuid].definition.backing and self._has_datastores(own[uuid]):
+                        unchanged.append(own[uuid].definition)
                 if unchanged:
                     found |= {each.uuid: each for each in await self._store.refreshed(unchanged)}
+                for guest in (each for uuid, each in own.items() if uuid not in names):
+                    found[guest.uuid] = replace(guest.definition, lacks_snapshots=bool(guest.definition.snapshots))
+                    with self._reporting(guest, CANNOT_START, "it cannot be defined"):
+                        await self._hypervisor.define(guest.definition.xml)
         return found
 
-    async def remove_copies(self, me: int, records: Records, seen: Observation) -> None:
-        """Removes the definitions of guests that run elsewhere, because these would become outdated."""
-        for uuid, domain in seen.domains.items():
-            guest = records.guests.get(uuid)
-            is_outdated = guest and domain.end and guest.runner_on(guest.home) and not guest.runner_on(me)
-            if is_outdated and await self._store.get(uuid) == guest and uuid not in self.busy:
-                with suppress(corral.ClusterError, TimeoutError):  # libvirt refuses this for a guest with snapshots.
-                    async with asyncio.timeout(LIMIT_S):
-                        await self._hypervisor.undefine(uuid)
-                    log.info("the definition of %r is removed here, because it runs on another host", domain.name)
+    def _has_datastores(self, guest: Guest) -> bool:
+        return self._local.mounts.keys() >= {*guest.definition.datastores}
+
+    async def _changed(self, me: int, guest: Guest, copy: Copy, records: Records) -> Definition | None:
+        """Returns the definition for the record of a guest on this host, or None if the record has it."""
+        old = guest.definition
+        if (new := definitions.to_record(old, copy)) is None:
+            return None
+        if new.disks == old.disks and any(each.is_incoming for each in guest.runners_beside(me)):
+            return None  # The migration may bring an earlier definition, which would replace this one (GUEST-9).
+        if copy.live and (copy.stored is None or (guest.home != me and new.xml == copy.live.xml)):
+            await self._hypervisor.define(new.xml)  # A migration has not brought its stored definition.
+        if old.snapshots and (old.lacks_snapshots or guest.home != me):
+            new = replace(new, lacks_snapshots=not await self._define_snapshots(guest))
+        else:
+            new = definitions.with_snapshots(new, copy.snapshots)
+        is_same = (new.xml, new.is_saved, new.backups) == (old.xml, old.is_saved, old.backups)
+        is_due = guest.uuid in self.suspicious or bool(copy.live and not self._has_datastores(guest))
+        if is_same and not (new.obstacle or old.obstacle or is_due):
+            new = replace(new, datastores=old.datastores, backing=old.backing)
+            return None if new == old else new
+        if is_same and not copy.live and not self._has_datastores(guest):
+            return None
+        new = await self._store.examine(new, self._local.places(), records.disks_beside(guest.uuid))
+        self.suspicious.discard(guest.uuid)
+        if is_same and new.obstacle and not self._has_datastores(guest):
+            return None  # The mount has just failed, which must not keep the guest from starting elsewhere.
+        return new if copy.live or new.disks != old.disks else replace(new, backing=old.backing)
+
+    async def _define_snapshots(self, guest: Guest) -> bool:
+        if guest.uuid not in self.migrating:
+            with self._reporting(guest, CANNOT_SEND, "its snapshots and checkpoints cannot be defined"):
+                await self._hypervisor.define_snapshots(guest.uuid, guest.definition.snapshots)
+                return True
+        return False
+
+    @contextmanager
+    def _reporting(self, guest: Guest, kind: str, what: str) -> Iterator[None]:
+        try:
+            yield
+        except TimeoutError:
+            raise
+        except (corral.ClusterError, OSError) as error:
+            self._errors[guest.uuid] = Finding(kind, f"{what}: {error}", (guest.name,))
+
+    async def remove_copies(self, me: int, records: Records, seen: Observation, starting: Collection[str]) -> None:
+        """Removes the copies of guests that have another home, because these would become outdated."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(LIMIT_S):
+                for uuid, domain in seen.domains.items():
+                    guest = records.guests.get(uuid)
+                    if guest is None or not domain.end or me in (guest.home, guest.starter) or guest.runner_on(me):
+                        continue
+                    if await self._store.get(uuid) == guest and uuid not in self.busy and uuid not in starting:
+                        with self._reporting(guest, CANNOT_START, "its outdated definition cannot be removed"):
+                            await self._remove(guest, domain.name)
+        kept = (
+            (records.guests[uuid].name if uuid in records.guests else uuid, path) for uuid, path in self._ledger.edits()
+        )
+        self.findings = (*self._errors.values(), *(Finding(KEPT_EDIT, path, (name,)) for name, path in kept))
+
+    async def _remove(self, guest: Guest, name: str) -> None:
+        """Removes a copy from libvirt. The parts that the record has never had are kept in a file (GUEST-9)."""
+        copy = (await self._hypervisor.copies({guest.uuid: name})).get(guest.uuid)
+        if copy is None or copy.stored is None or copy.live is not None:
+            return
+        texts, known = [copy.stored.xml], guest.definition
+        if not (definitions.is_recorded(copy.snapshots, known) or definitions.is_part(copy.snapshots, known.snapshots)):
+            own = definitions.unpack(copy.snapshots)
+            texts += [*own.snapshots.values(), *own.checkpoints.values()]
+        if texts[1:] or not definitions.is_recorded(copy.stored.xml, known):
+            self._ledger.keep_edit(guest.uuid, definitions.digest("".join(texts)), "".join(texts))
+        await self._hypervisor.undefine(guest.uuid, copy)
+        log.info("the definition of %r is removed here, because it belongs to another host", name)
+
+    async def install(self, guest: Guest, domains: Mapping[str, Domain]) -> None:
+        """Defines a guest from its record, in place of a copy that this host may have. Raises ClusterError and
+        OSError."""
+        if guest.uuid in domains:
+            await self._remove(guest, domains[guest.uuid].name)
+        await self._hypervisor.define(guest.definition.xml)
+
+
+def _is_own(guest: Guest, me: int, seen: Observation) -> bool:
+    """Returns whether a guest runs on this host, or is off and has this host as its home."""
+    if (domain := seen.domains.get(guest.uuid)) and not domain.end:
+        return domain.is_up
+    return guest.home == me and not guest.runners_beside(me)

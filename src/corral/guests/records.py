@@ -8,6 +8,8 @@ import msgspec
 NAME: Final = "corral:guests"  # The port and the status have this name.
 OFF_PROOFS: Final = ("powered", "manual")  # A fence with one of these proofs has ended the guests too.
 PRIORITY_MAX: Final = 100
+VERSION: Final = 2  # A service of version 1 lacks GUEST_RULES, and drops the newer fields when it rewrites a record.
+TEXT_MAX: Final = 500
 
 
 class Wanted(StrEnum):
@@ -32,7 +34,12 @@ class End(StrEnum):
 class Definition(msgspec.Struct, frozen=True):
     """The XML of a guest, and the files that it uses. `disks` maps each target, such as vda, to its writable image.
     `backing` maps each backing file to its modification time. `obstacle` is the reason why the guest must not be
-    restarted, if there is one."""
+    restarted, if there is one.
+
+    `snapshots` has libvirt's snapshots and checkpoints of the guest, as `definition.pack` returns them. While
+    `lacks_snapshots` is set, the libvirt of its home may not have them all. `backups` has the overlays that are known
+    to have no data of the guest. `recorded` has the digests of its earlier XML texts and snapshots, the newest
+    first."""
 
     uuid: str
     name: str
@@ -43,12 +50,27 @@ class Definition(msgspec.Struct, frozen=True):
     backing: dict[str, int] = {}
     obstacle: str = ""
     is_saved: bool = False  # `virsh managedsave` has saved its memory on its home.
+    cpu: str = ""  # This is the element <cpu> of the running guest.
+    snapshots: bytes = b""
+    lacks_snapshots: bool = False
+    backups: tuple[str, ...] = ()
+    recorded: tuple[str, ...] = ()
+
+
+class Copy(NamedTuple):
+    """A guest as the libvirt of one host has it. `live` is None unless it is active, and `stored` is None if it is
+    transient. `backups` has the files to which its present backup writes."""
+
+    live: Definition | None
+    stored: Definition | None
+    snapshots: bytes = b""
+    backups: tuple[str, ...] = ()
 
 
 class Runner(msgspec.Struct, frozen=True):
     """A host on which QEMU may be running the guest. `since` is the time of the start, by the clock of that `boot`.
 
-    If the host is isolated, it kills the guest within `ends_after` seconds; 0 means that it does not. `is_watched` is
+    If the host is isolated, it halts the guest within `ends_after` seconds; 0 means that it does not. `is_watched` is
     False while the service of the host is stopped. `has_successor` is set once a migration to another host has been
     admitted."""
 
@@ -75,8 +97,12 @@ class Restart(msgspec.Struct, frozen=True):
 class Guest(msgspec.Struct, frozen=True):
     """The record of a protected guest.
 
-    The libvirt of `home` has the valid definition. `starter` is the host that is about to start the guest, and
-    `attempts` has the hosts that have tried it. `end` and `reason` describe its last failure, until it runs again."""
+    The libvirt of `home` has the valid definition. While `home` is 0, only the record has it. `starter` is the host
+    that is about to start the guest, and `attempts` has the host of each recent start that has followed a crash or a
+    failed start. `end` and `reason` describe its last failure, until it runs again.
+
+    Guests with the same `apart` avoid each other. If `hosts` is not empty, the guest may run only there. `returns_to`
+    is the host that the guest has left for a maintenance."""
 
     definition: Definition
     home: int
@@ -89,6 +115,9 @@ class Guest(msgspec.Struct, frozen=True):
     reason: str = ""
     restarts: tuple[Restart, ...] = ()
     version: int = 0
+    apart: str = ""
+    hosts: tuple[int, ...] = ()
+    returns_to: int = 0
 
     @property
     def uuid(self) -> str:
@@ -97,6 +126,9 @@ class Guest(msgspec.Struct, frozen=True):
     @property
     def name(self) -> str:
         return self.definition.name
+
+    def may_use(self, node: int) -> bool:
+        return node in self.hosts or not self.hosts
 
     def runner_on(self, node: int) -> Runner | None:
         return next((each for each in self.runners if each.node == node), None)
@@ -118,12 +150,13 @@ class Records(NamedTuple):
 
 class Domain(NamedTuple):
     """A guest in the libvirt of this host. `end` is None while it is active. `is_up` is False while an active guest
-    starts, or is paused for a migration."""
+    starts, is paused for a migration, or is halted. `has_io_error` is set while QEMU pauses it for a failed request."""
 
     name: str
     end: End | None
     is_up: bool = False
     memory: int = 0
+    has_io_error: bool = False
 
 
 class Testimony(msgspec.Struct, frozen=True):
@@ -132,6 +165,24 @@ class Testimony(msgspec.Struct, frozen=True):
     at: float
     active: frozenset[str]
     ends: dict[str, End]
+
+
+# These are the kinds of a Finding. A reader ignores a kind that it does not know.
+CANNOT_START: Final = "start"  # The host could not start the guests.
+CANNOT_RECEIVE: Final = "receive"  # The host could start the guests, but they could not migrate to it.
+CANNOT_SEND: Final = "send"  # The guests could not migrate away from the host.
+UNREACHED: Final = "unreached"  # The host cannot connect to the libvirt of another one.
+PAUSED: Final = "paused"  # The guests stand still on the host.
+KEPT_EDIT: Final = "edit"  # The host has a change of a definition that the record lacks.
+
+
+class Finding(msgspec.Struct, frozen=True):
+    """A fault that a host has found. It concerns the `guests` with these names, or the other host `node`."""
+
+    kind: str
+    text: str
+    guests: tuple[str, ...] = ()
+    node: int = 0
 
 
 class Host(msgspec.Struct, frozen=True, tag="host"):
@@ -153,6 +204,12 @@ class Host(msgspec.Struct, frozen=True, tag="host"):
     records: str = ""  # The host keeps the records on the datastore of this name.
     has_records: bool = False
     testimony: Testimony | None = None
+    version: int = 1
+    findings: tuple[Finding, ...] = ()
+
+    def finding(self, name: str, *kinds: str) -> str:
+        """Returns the text of the first finding of one of these kinds about a guest, or ""."""
+        return next((each.text for each in self.findings if each.kind in kinds and name in each.guests), "")
 
     @property
     def takes_guests(self) -> bool:

@@ -1,7 +1,6 @@
 """The requests of `corral guest`, and their execution in the service of one host."""
 
-import asyncio
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from typing import Final, Literal, final
 
@@ -11,25 +10,28 @@ from msgspec.structs import replace
 from corral import ClusterError
 from corral.guests import definition as definitions
 from corral.guests import rules
-from corral.guests.engine import hosts_for, room_of
-from corral.guests.records import Definition, Guest, Wanted
+from corral.guests.migration import Mover
+from corral.guests.records import Copy, Definition, Guest, Wanted
 from corral.guests.service import Service
 
-DRAIN_S: Final = 120  # A drained host takes no guests for so long, which is enough to put it on standby.
-SETTLE_S: Final = 30
 OVERLAY: Final = ".overlay"
 
 
 class Request(msgspec.Struct, frozen=True):
     """A request about the guest `name`. `check` and `protect` get its definition in `xml`. `node` is the destination of
-    a migration, or 0 if the service chooses one."""
+    a migration, or 0 if the service chooses one. `protect` changes the rules `apart` and `hosts` unless they are
+    None."""
 
-    verb: Literal["find", "check", "protect", "unprotect", "start", "stop", "migrate", "drain", "snapshot", "merge"]
+    verb: Literal[
+        "find", "check", "protect", "unprotect", "start", "stop", "migrate", "drain", "stay", "snapshot", "merge"
+    ]
     name: str = ""
     xml: str = ""
     priority: int = 0
     node: int = 0
     force: bool = False
+    apart: str | None = None
+    hosts: tuple[int, ...] | None = None
 
 
 class Reply(msgspec.Struct, frozen=True):
@@ -41,11 +43,13 @@ class Reply(msgspec.Struct, frozen=True):
 
 @final
 class Requests:
+    """Carries out each verb of a Request in the method of that name."""
+
     def __init__(self, service: Service) -> None:
         self._service: Final = service
         self._hypervisor: Final = service.hypervisor
         self._store: Final = service.store
-        self._draining: tuple[str, asyncio.Task[Reply]] | None = None
+        self.mover: Final = Mover(service)
 
     async def answer(self, data: bytes) -> bytes:
         try:
@@ -68,13 +72,13 @@ class Requests:
     async def _definition(self, name: str) -> tuple[Definition | None, bool]:
         """Returns the definition of a guest in this libvirt, and whether it is active."""
         names = {uuid: name for uuid, domain in (await self._hypervisor.domains()).items() if domain.name == name}
-        for live, stored in (await self._hypervisor.definitions(names)).values():
+        for live, stored, *_ in (await self._hypervisor.copies(names)).values():
             return definitions.for_restart(live, stored) if live and stored else live or stored, live is not None
         return None, False
 
     async def _examine(self, definition: Definition) -> Definition:
         return await self._store.examine(
-            definition, self._service.local.places, self._service.records.disks_beside(definition.uuid)
+            definition, self._service.local.places(), self._service.records.disks_beside(definition.uuid)
         )
 
     async def _find(self, request: Request) -> Reply:
@@ -86,8 +90,7 @@ class Requests:
         if problem := self._service.me.problem:
             return Reply([problem])
         found = await self._examine(definitions.parse(request.xml))
-        lines = [found.obstacle, *map(self._service.local.lack_of, found.datastores)]
-        lines += [f"its network {name} is missing" for name in await self._hypervisor.missing_networks(found.xml)]
+        lines = [found.obstacle, *(await self._service.checker.lacks([found]))[found.uuid][0]]
         if not found.datastores:
             lines.append("it has no disk on a datastore")
         others = {uuid: guest.name for uuid, guest in self._service.records.guests.items()}
@@ -97,10 +100,17 @@ class Requests:
         return Reply([line for line in lines if line])
 
     async def _protect(self, request: Request) -> Reply:
-        """Creates the record, or changes its priority. If the guest is active, the next step adds its runner."""
+        """Creates the record, or changes its priority and its rules. If the guest is active, the next step adds its
+        runner."""
+
+        def configured(guest: Guest) -> Guest:
+            apart = guest.apart if request.apart is None else request.apart
+            hosts = guest.hosts if request.hosts is None else request.hosts
+            return replace(guest, priority=request.priority, apart=apart, hosts=hosts)
+
         found = await self._examine(definitions.parse(request.xml))
-        if not await self._store.replace(found.uuid, None, Guest(found, self._service.me.node, request.priority)):
-            await self._service.change(found.uuid, lambda guest: replace(guest, priority=request.priority))
+        if not await self._store.replace(found.uuid, None, configured(Guest(found, self._service.me.node))):
+            await self._service.change(found.uuid, configured)
         await self._service.peers.notify()
         return Reply()
 
@@ -113,10 +123,13 @@ class Requests:
         else:
             guest = await self._guest(request.name)
             with self._changing(guest.uuid):
-                domain = (await self._hypervisor.domains()).get(guest.uuid)
-                if domain is None or (domain.end and guest.home != me):
-                    await self._hypervisor.define(guest.definition.xml)
+                domains = await self._hypervisor.domains()
+                is_foreign = guest.uuid not in domains or (domains[guest.uuid].end and guest.home != me)
+                if is_foreign:
+                    await self._service.recorder.install(guest, domains)
                     lines.append(f"its last known definition is on {self._service.label(me)} now")
+                if guest.definition.snapshots and (is_foreign or guest.definition.lacks_snapshots):
+                    await self._hypervisor.define_snapshots(guest.uuid, guest.definition.snapshots)
                 lines += [f"it may still run on {self._service.label(each.node)}" for each in guest.runners_beside(me)]
                 if not await self._store.replace(guest.uuid, guest, None):
                     raise ClusterError("its state has just changed; try again")
@@ -125,15 +138,17 @@ class Requests:
 
     async def _start(self, request: Request) -> Reply:
         guest = await self._guest(request.name)
-        confirmed = replace((await self._store.refreshed([guest.definition]))[0], obstacle="", is_saved=False)
+        known = confirmed = guest.definition
+        if request.force:
+            confirmed = await self._store.confirmed(known, self._service.records.disks_beside(guest.uuid))
 
         def started(guest: Guest) -> Guest:
             if request.force:
                 runners = tuple(each for each in guest.runners if self._service.is_member(each.node))
-                is_same = guest.definition.xml == confirmed.xml
+                is_same = guest.definition == known
                 guest = replace(guest, runners=runners, definition=confirmed if is_same else guest.definition)
             if guest.wanted is Wanted.ON:
-                return guest
+                return guest if guest.runners or guest.starter else replace(guest, attempts=())
             return replace(guest, wanted=Wanted.ON, attempts=(), end=None, reason="")
 
         await self._service.change(guest.uuid, started)
@@ -148,63 +163,24 @@ class Requests:
         return Reply()
 
     async def _migrate(self, request: Request) -> Reply:
-        service, guest = self._service, await self._guest(request.name)
-        if guest.definition.obstacle:
-            raise ClusterError(f"{guest.definition.obstacle}; remove that cause first")
-        hosts, me = service.peers.hosts, service.me.node
-        able = hosts_for(guest, hosts, room_of(hosts.values(), service.records.guests.values()))
-        if request.node and request.node not in able:
-            host = hosts.get(request.node)
-            cause = (
-                "it runs no service corral-guests"
-                if host is None
-                else host.problem or "it is in maintenance, or lacks memory"
-            )
-            raise ClusterError(f"{service.label(request.node)} cannot take it: {cause}")
-        if not able:
-            raise ClusterError("no other host with its datastores has memory for it; stop it or another guest")
-        target = request.node or able[0]
-        try:
-            await self._hypervisor.migrate(guest.uuid, hosts[target])
-        except ClusterError as error:
-            test = f"`virsh --connect {hosts[target].uri} list` must work as root on {service.label(me)}"
-            raise ClusterError(f"the migration to {service.label(target)} has failed: {error}. {test}") from None
-        await self._settled(guest.uuid, lambda guest: not guest.runner_on(me))
-        return Reply([f"the guest {guest.name} has migrated to {service.label(target)}"])
+        """Migrates a running guest. For a stopped one, only the definition moves."""
+        guest = await self._guest(request.name)
+        if request.node and not guest.runners:
+            return Reply([await self.mover.hand_over(guest, request.node)])
+        return Reply([await self.mover.migrate(guest, request.node)])
 
     async def _drain(self, _request: Request) -> Reply:
-        """Migrates one guest, and returns no line if none is left. A long migration takes several requests."""
-        service = self._service
-        service.drains_until = service.machine.clock() + DRAIN_S
-        await service.peers.notify()
-        if self._draining is None:
-            guests = (await self._store.read()).guests.values() if service.local.entries else ()
-            here = [guest for guest in guests if guest.runner_on(service.me.node)]
-            if not here:
-                return Reply()
-            guest = max(here, key=lambda guest: (guest.priority, guest.definition.memory))
-            self._draining = guest.name, asyncio.create_task(self._migrate(Request("migrate", guest.uuid)))
-        name, migration = self._draining
-        if not (await asyncio.wait([migration], timeout=SETTLE_S))[0]:
-            return Reply([f"the guest {name} is still migrating"])
-        self._draining = None
-        try:
-            return migration.result()
-        except ClusterError as error:
-            service.drains_until = 0
-            raise ClusterError(f"the guest {name} cannot migrate: {error}") from None
+        return Reply([*filter(None, [await self.mover.drain()])])
 
-    async def _settled(self, uuid: str, is_done: Callable[[Guest], bool]) -> None:
-        """Waits until the service has recorded the result of an operation, for at most SETTLE_S."""
-        for _ in range(10 * SETTLE_S):
-            if not isinstance(guest := await self._store.get(uuid), Guest) or is_done(guest):
-                return
-            await asyncio.sleep(0.1)
+    async def _stay(self, request: Request) -> Reply:
+        """Lets a guest stay where it is after the maintenance of its former host."""
+        await self._service.change((await self._guest(request.name)).uuid, lambda guest: replace(guest, returns_to=0))
+        return Reply()
 
     async def _disks(self, name: str) -> tuple[str, dict[str, str]]:
         """Returns the UUID of a running guest, and the images that it writes to."""
         guest = await self._guest(name)
-        live, _ = (await self._hypervisor.definitions({guest.uuid: guest.name})).get(guest.uuid, (None, None))
+        live = (await self._hypervisor.copies({guest.uuid: guest.name})).get(guest.uuid, Copy(None, None)).live
         if live is None:
             raise ClusterError("it has just ended or migrated; try again when it runs")
         return guest.uuid, live.disks
@@ -218,7 +194,7 @@ class Requests:
         def suspended(guest: Guest) -> Guest:
             if [(each.node, each.is_up) for each in guest.runners] != [(me, True)]:
                 raise ClusterError("the guest is off or is migrating; try again when it runs")
-            return replace(guest, home=me, definition=replace(guest.definition, obstacle=obstacle))
+            return rules.with_home(replace(guest, definition=replace(guest.definition, obstacle=obstacle)), me)
 
         try:
             with self._changing(uuid):
@@ -226,7 +202,7 @@ class Requests:
                 yield
         finally:
             await service.peers.notify()
-        await self._settled(uuid, lambda guest: guest.definition.obstacle != obstacle)
+        await service.settled(uuid, lambda guest: guest.definition.obstacle != obstacle)
 
     @contextmanager
     def _changing(self, uuid: str) -> Iterator[None]:

@@ -38,6 +38,10 @@ def admitted(guest: Guest, runner: Runner, start: Start, given: Definition, labe
     """Decides whether libvirt may start a guest from the definition `given`, and returns its record with the new
     runner. Raises ClusterError with the reason for a refusal."""
     others = guest.runners_beside(runner.node)
+    if not guest.may_use(runner.node):
+        raise ClusterError(
+            f"it may run only on {', '.join(map(label, guest.hosts))}; see `corral guest protect --hosts`"
+        )
     if start is Start.MIGRATION:
         sources = (replace(each, has_successor=True) for each in others)
         return replace(guest, runners=(*sources, replace(runner, is_incoming=True)))
@@ -50,12 +54,12 @@ def admitted(guest: Guest, runner: Runner, start: Start, given: Definition, labe
     definition = guest.definition
     is_other = given.disks != definition.disks
     if guest.home != runner.node and (is_other or definition.obstacle or start is not Start.BY_SERVICE):  # GUEST-4
-        raise ClusterError(
-            f"its definition here may be outdated; start it on {label(guest.home)}, or with `corral guest start`"
-        )
+        there = f"on {label(guest.home)}, or " * bool(guest.home)
+        raise ClusterError(f"its definition here may be outdated; start it {there}with `corral guest start`")
     if is_other:
         definition = replace(definition, obstacle="its new disks are not recorded yet")
-    guest = replace(guest, definition=definition, home=runner.node, runners=(runner,), starter=0, wanted=Wanted.ON)
+    guest = replace(guest, definition=definition, runners=(runner,), starter=0, wanted=Wanted.ON)
+    guest = with_home(guest, runner.node)
     return guest if start is Start.BY_SERVICE and guest.end else replace(guest, attempts=())  # Only restarts count.
 
 
@@ -64,7 +68,16 @@ def running(guest: Guest, runner: Runner) -> Guest:
     own = guest.runner_on(runner.node)
     runner = replace(own if own and own.boot == runner.boot else runner, is_up=True, is_incoming=False)
     wanted = Wanted.STOPPING if guest.wanted is Wanted.STOPPING else Wanted.ON
-    return replace(with_runner(guest, runner), home=runner.node, wanted=wanted, starter=0, end=None, reason="")
+    guest = with_home(with_runner(guest, runner), runner.node)
+    return replace(guest, wanted=wanted, starter=0, end=None, reason="")
+
+
+def with_home(guest: Guest, node: int) -> Guest:
+    """Returns the record with this home. A new home must still define the snapshots and checkpoints of the guest."""
+    if node == guest.home:
+        return guest
+    definition = replace(guest.definition, lacks_snapshots=bool(guest.definition.snapshots))
+    return replace(guest, home=node, definition=definition, returns_to=guest.returns_to * (guest.returns_to != node))
 
 
 def with_runner(guest: Guest, runner: Runner) -> Guest:
@@ -102,8 +115,10 @@ def ended(guest: Guest, runner: Runner, end: End, label: Label) -> Guest:
     if guest.wanted is not Wanted.ON or (end is End.MIGRATED and runner.has_successor):
         return guest
     wanted = Wanted.FAILED if end in (End.UNKNOWN, End.MIGRATED) else Wanted.ON
-    attempts = () if end is End.EVACUATED else guest.attempts
-    return replace(guest, wanted=wanted, attempts=attempts, end=end, reason=REASONS[end].format(label(runner.node)))
+    attempts = () if end in (End.EVACUATED, End.LOST) else guest.attempts
+    reason = REASONS[end].format(label(runner.node))
+    reason = guest.reason if guest.reason.startswith(f"{reason}: ") else reason  # That one has the error of libvirt.
+    return replace(guest, wanted=wanted, attempts=attempts, end=end, reason=reason)
 
 
 def stopped(guest: Guest) -> Guest:

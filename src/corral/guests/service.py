@@ -6,7 +6,7 @@ host to the other hosts, which then write the records for it.
 
 import asyncio
 import logging
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final, final
 
@@ -14,19 +14,22 @@ from msgspec.structs import replace
 
 import corral
 from corral.guests import status
+from corral.guests.checks import Checker, Scene
 from corral.guests.engine import Facts, Plan, Restarter
 from corral.guests.hypervisor import Hypervisor
 from corral.guests.ledger import Ledger
-from corral.guests.local import LocalHost, Machine
+from corral.guests.local import LocalHost, Machine, Observation
 from corral.guests.peers import Peers
 from corral.guests.recorder import Recorder
-from corral.guests.records import NAME, OFF_PROOFS, End, Guest, Host, Records, Runner, Wanted
+from corral.guests.records import NAME, OFF_PROOFS, TEXT_MAX, VERSION, Domain, End, Guest, Host, Records, Runner, Wanted
 from corral.guests.store import Store
 
 IDLE_S: Final = 30  # The engine takes a step after this time, or after BUSY_S while a start is pending.
 BUSY_S: Final = 1
 STAMP_S: Final = 0.5
-MOUNTS_S: Final = 5
+STATE_S: Final = 5
+SETTLE_S: Final = 30
+CONFIRMED_S: Final = 5  # The keeper acts on a confirmation within this time.
 STUCK_S: Final = 10  # The datastore counts as hanging after this time.
 VALID_S: Final = 60
 TRIES: Final = 20  # A change of a record is repeated so often if other hosts change it too.
@@ -45,8 +48,9 @@ async def _wait(event: asyncio.Event, seconds: float) -> None:
 
 @final
 class Service:
-    """Observes, decides and acts in a loop. `starting` has the guests that it is starting now. After a drain, the host
-    takes no guests until the time `drains_until`."""
+    """Observes, decides and acts in a loop. `starting` has the guests that it is starting now, and `incoming` has the
+    time at which libvirt has announced a migration. After a drain, the host takes no guests until the time
+    `drains_until`."""
 
     def __init__(
         self, cluster: corral.Cluster, hypervisor: Hypervisor, store: Store, ledger: Ledger, machine: Machine
@@ -56,8 +60,10 @@ class Service:
         self.store: Final = store
         self.machine: Final = machine
         self.local: Final = LocalHost(cluster, hypervisor, ledger, machine)
-        self.recorder: Final = Recorder(hypervisor, store, self.local)
+        self.recorder: Final = Recorder(hypervisor, store, self.local, ledger)
+        self.checker: Final = Checker(hypervisor, store, self.local, self.recorder, machine.clock, self._scene)
         self._due: Final = asyncio.Event()
+        self.wake: Final = self._due.set
         self._stepped: Final = asyncio.Event()
         self.joined: Final = asyncio.Event()
         self.peers: Final = Peers(cluster, machine.datastore, self._due.set)
@@ -71,10 +77,10 @@ class Service:
         self._off: dict[int, int] = {}
         self._fencing: set[int] = set()
         self.starting: set[str] = set()
+        self.incoming: Final[dict[str, float]] = {}
         self._error = NOT_READ
         self._store_since: float | None = None  # The present call on the datastore began at this time.
         self._guests: tuple[status.GuestStatus, ...] = ()
-        self.has_read = False
         self.is_leaving = False
         self._has_left = False
         self._is_settled = False  # The last step has begun after `_has_left` was set, and has changed nothing.
@@ -88,7 +94,8 @@ class Service:
         self.joined.set()
         async with self._tasks as tasks:
             self._publishing = tasks.create_task(self._publish())
-            for loop in (self._restart(), self._watch_libvirt(), self.peers.run(answer)):
+            loops = self._restart(), self._watch_libvirt(), self._watch_mounts(), self.peers.run(answer)
+            for loop in (*loops, self.local.retry_io(), self.checker.watch_guests(), self.checker.watch_hosts()):
                 tasks.create_task(loop)
             async for members in changes:
                 self._saw(members)
@@ -116,13 +123,18 @@ class Service:
     def _host(self, error: str) -> Host:
         now, node, local = self.machine.clock(), self._members.me, self.local
         others = sum(each.memory for uuid, each in local.seen.domains.items() if uuid not in self.records.guests)
-        address = next((each.address for each in self._members.nodes if each.id == node), "").rpartition(":")[0]
+        own = next((each.address for each in self._members.nodes if each.id == node), "").rpartition(":")[0]
+        address = self.machine.address or own
         return Host(
             node, self.machine.boot, self._incarnation, self.machine.memory - others, local.usable_datastores(),
             self.machine.uri or f"qemu+ssh://{address}/system", address, next(local.problems(), error),
             is_away=local.state.standby or self.is_leaving or now < self.drains_until,
             records=self.machine.datastore, has_records=not error and self.store.mountpoint is not None,
+            version=VERSION, findings=(*local.findings(), *self.recorder.findings, *self.checker.findings),
         )  # fmt: skip
+
+    def _scene(self) -> Scene | None:
+        return Scene(self._members.me, self.records, self.peers.hosts) if self.me.has_records else None
 
     def runner(self, since: float) -> Runner:
         ends_after = self.local.promise.ends_after * self._is_watching
@@ -144,12 +156,12 @@ class Service:
     async def _publish(self) -> None:
         """Keeps the announcement and the status of this host up to date."""
         published: tuple[status.HostStatus | None, float] = None, 0
-        looked_at = -float(MOUNTS_S)
+        looked_at = -float(STATE_S)
         while True:
             try:
-                if self.machine.clock() >= looked_at + (MOUNTS_S if self.me.takes_guests else BUSY_S):
+                if self.machine.clock() >= looked_at + (STATE_S if self.me.takes_guests else BUSY_S):
                     looked_at = self.machine.clock()
-                    await self._find_mounts()
+                    await self._look(self.local.read_state)
                 testimony = None if self.me.has_records else (await self.local.observe()).testimony
                 await self.peers.announce(replace(me := self.me, testimony=testimony))
                 shown = status.HostStatus(me, self.peers.pid, self._guests if me.has_records else ())
@@ -160,19 +172,32 @@ class Service:
                     published = shown, self.machine.clock()
             except corral.ClusterError as error:
                 log.warning("the status of this host is not renewed: %s", error)
-                await asyncio.sleep(MOUNTS_S)
-            await _wait(self._stepped, MOUNTS_S if self.me.takes_guests else 2 * BUSY_S)
+                await asyncio.sleep(STATE_S)
+            await _wait(self._stepped, STATE_S if self.me.takes_guests else 2 * BUSY_S)
 
-    async def _find_mounts(self) -> None:
+    async def _watch_mounts(self) -> None:
+        while True:
+            with suppress(corral.ClusterError):  # corrald may be unable to read the mount tables while a disk hangs.
+                await self.local.read_state()
+                async for _ in self._cluster.mount_changes():
+                    await self._look(self.local.find_mounts)
+                    self._stepped.set()
+            await asyncio.sleep(BUSY_S)
+
+    async def _look(self, observe: Callable[[], Awaitable[None]]) -> None:
+        """Observes a part of this host, and lets the engine take a step if that has changed anything."""
         before = self.me, self.local.promise.ends_after
-        with suppress(corral.ClusterError):  # corrald may be unable to read the mount tables while a disk hangs.
-            await self.local.find_mounts()
+        await observe()
         if self.local.state.standby:
             self.drains_until = 0  # The host takes guests again as soon as it is resumed.
         mount = self.local.mounts.get(self.machine.datastore)
         is_used = mount is not None and (not self.local.state.standby or self.local.entries)
         earlier, self.store.mountpoint = self.store.mountpoint, mount.path if mount and is_used else None
-        if (*before, earlier) != (self.me, self.local.promise.ends_after, self.store.mountpoint):
+        if (*before, earlier) != (
+            self.me,
+            self.local.promise.ends_after,
+            self.store.mountpoint,
+        ) or self.recorder.suspicious:
             self._due.set()
 
     # -- the steps of the engine
@@ -198,7 +223,6 @@ class Service:
         newer one."""
         read_at, starting, had_left = self.machine.clock(), frozenset(self.starting), self._has_left
         records = self.records = await self.store.read()
-        self.has_read = True
         if self._members.active and self._engine.needs_write(records.guests.values()):
             await self.store.write_mark()
             self._engine.wrote(self.machine.clock())
@@ -206,12 +230,15 @@ class Service:
         seen = await self.local.observe()
         self._store_since = self.machine.clock()
         found = await self.recorder.definitions(self._members.me, records, seen)
+        await self._note_running(records, seen)
         now = self.machine.clock()
-        host, members = await self._cluster.host(), await self._cluster.members()
-        for fence in await self._cluster.fences():
+        host, members, fences = await self._cluster.host(), await self._cluster.members(), await self._cluster.fences()
+        for fence in fences:
             if fence.proof in OFF_PROOFS:
                 self._off[fence.node] = max(fence.incarnation, self._off.get(fence.node, 0))
         is_current = host.has_lease and members.active and self._members.active and members.epoch == self._members.epoch
+        if await self._judge_halted(records, fences, is_current=is_current):
+            return True
         me = replace(self._host(error=""), testimony=seen.testimony)
         facts = Facts(
             now, int(self.machine.time_of_day()), is_current, me, self.runner(now), self.peers.hosts, records.guests,
@@ -221,18 +248,46 @@ class Service:
         await self._carry_out(plan, facts)
         self._error = ""
         if seen.testimony is not None:
-            self.local.forget(records, read_at, me.node, seen.testimony.active)
+            self.local.follow(records, read_at, me.node, seen.testimony.active)
         self._is_settled = had_left and not plan.changes
         if not plan.changes:
             self._guests = self._statuses(records, plan)
-            await self.recorder.remove_copies(me.node, records, seen)
-        return plan.is_busy
+        for uuid in self.incoming.keys() & seen.domains.keys():
+            if self.hypervisor.is_defined(seen.domains[uuid].name):  # That migration has only defined the guest.
+                del self.incoming[uuid]
+        await self.recorder.remove_copies(me.node, records, seen, self.starting)
+        return plan.is_busy or bool(self.local.promise.halted)
+
+    async def _note_running(self, records: Records, seen: Observation) -> None:
+        """Gives the keeper the guests that the hook has not admitted, before their records rely on its promise."""
+        entries, boot = self.local.entries, self.machine.boot
+        active = (uuid for uuid, domain in seen.domains.items() if not domain.end and uuid in records.guests)
+        for uuid in [each for each in active if each not in entries or entries[each].boot != boot]:
+            self.local.note_start(uuid, seen.domains[uuid].name, self.machine.clock())
+        if any(entry.boot == boot for entry in entries.values()):
+            await self.local.wait_guarded()
+
+    async def _judge_halted(self, records: Records, fences: Sequence[corral.Fenced], *, is_current: bool) -> bool:
+        """Kills each halted guest that another host may have started, and confirms the others (GUEST-7). The
+        confirmation writes the record, so that a late change by another host fails. Returns whether it has written."""
+        me, has_written = self._members.me, False
+        for uuid, name in self.local.promise.halted.items():
+            guest, entry = records.guests.get(uuid), self.local.entries.get(uuid)
+            if uuid in records.damaged or entry is None or self.machine.clock() < entry.since + CONFIRMED_S:
+                continue
+            own = None if guest is None else guest.runner_on(me)
+            if guest is None or own is None or own.boot != self.machine.boot:
+                self.local.kill(name, "another host may have started it")
+            elif any(each.node == me and each.incarnation >= own.incarnation for each in fences):
+                self.local.kill(name, "this host was fenced")
+            elif is_current:
+                began = self._store_since = self.machine.clock()
+                if await self.store.replace(uuid, guest, guest):
+                    self.local.note_confirmed(uuid, began)
+                has_written = True
+        return has_written
 
     async def _carry_out(self, plan: Plan, facts: Facts) -> None:
-        for _, new in plan.changes:  # The keeper must know of a guest before a record promises its kill.
-            own, entry = new.runner_on(facts.me.node), self.local.entries.get(new.uuid)
-            if own and own.boot == facts.me.boot and (entry is None or entry.boot != own.boot):
-                self.local.note_start(new.definition, own.since)
         for old, new in plan.changes:
             self._store_since = self.machine.clock()
             if not await self.store.replace(old.uuid, old, new):
@@ -241,7 +296,7 @@ class Service:
                 log.warning("the guest %r does not run: %r", new.name, new.reason)
             if new.starter == facts.me.node and new.uuid not in facts.starting:
                 self.starting.add(new.uuid)
-                self._tasks.create_task(self._start(new, is_defined=new.uuid in facts.domains))
+                self._tasks.create_task(self._start(new, facts.domains))
         if plan.changes:
             await self.peers.notify()
         for node in sorted(plan.fences.keys() - self._fencing):
@@ -260,15 +315,15 @@ class Service:
             found.append(status.GuestStatus(uuid, "damaged", risk=f"its record cannot be used: {error}"))
         return tuple(found)
 
-    async def _start(self, guest: Guest, *, is_defined: bool) -> None:
+    async def _start(self, guest: Guest, domains: Mapping[str, Domain]) -> None:
         me = self._members.me
         log.info("starting the guest %r", guest.name)
         try:
-            if guest.home != me or not is_defined:
-                await self.hypervisor.define(guest.definition.xml)
+            if guest.home != me or guest.uuid not in domains:
+                await self.recorder.install(guest, domains)
             await self.hypervisor.start(guest.uuid, from_disk=guest.home != me)
-        except corral.ClusterError as error:
-            reason = f"it has failed to start on {self.label(me)}: {error}"[: status.TEXT_MAX]
+        except (corral.ClusterError, OSError) as error:
+            reason = f"it has failed to start on {self.label(me)}: {error}"[:TEXT_MAX]
             log.error("the guest %r does not run: %r", guest.name, reason)
             with suppress(OSError, corral.ClusterError):
                 await self._record_failure(guest, reason)
@@ -309,15 +364,20 @@ class Service:
                 return new
         raise corral.Busy("other hosts change its record all the time; try again")
 
-    async def leave(self, *, with_host: bool) -> None:
-        """Prepares the end of the service, and returns when the keeper may disarm its watchdog. With `with_host`, the
-        host shuts down, so its guests are shut down first, and start on other hosts. Otherwise the guests go on, and
-        their records note that this host no longer kills them when it is isolated."""
+    async def settled(self, uuid: str, is_done: Callable[[Guest], bool]) -> None:
+        """Waits until the steps of the services have recorded the result of an operation, for at most SETTLE_S."""
+        for _ in range(10 * SETTLE_S):
+            if not isinstance(guest := await self.store.get(uuid), Guest) or is_done(guest):
+                return
+            await asyncio.sleep(0.1)
+
+    async def leave(self, *, is_empty: bool) -> None:
+        """Prepares the end of the service, and returns when the keeper may disarm its watchdog. With `is_empty`, the
+        guests have left a host that shuts down. Otherwise they go on, and their records note that this host no longer
+        halts them when it is isolated."""
         self.is_leaving = True
-        if with_host:
-            await self.local.evacuate()
-        self._is_watching, self._has_left = with_host, True
-        while self.local.entries and not self._is_settled:
+        self._is_watching, self._has_left = is_empty, True
+        while self.local.entries and (not self._is_settled or self.local.promise.halted):
             self._due.set()
             await asyncio.sleep(BUSY_S / 4)
         if not self.local.entries:

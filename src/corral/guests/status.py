@@ -1,28 +1,29 @@
 """The status that each host leaves with its corrald, from which all tools show the guests. This is pure code."""
 
 import zlib
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from typing import Final, Literal, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
 
 from corral import ProgramStatus
-from corral.guests.engine import hosts_for
-from corral.guests.records import Definition, Guest, Host, Restart, Wanted
+from corral.guests.placement import Placement
+from corral.guests.records import PAUSED, TEXT_MAX, Definition, Guest, Host, Restart, Wanted
 from corral.guests.rules import Label
 
 UNPACKED_MAX: Final = 8 << 20
-TEXT_MAX: Final = 500
-ACTIVE: Final = ("running", "starting", "stopping")
+ACTIVE: Final = ("running", "paused", "starting", "stopping")
 NO_SERVICE: Final = "no host runs the service corral-guests (docs/workloads/high-availability.md)"
 
-State = Literal["running", "starting", "waiting", "stopping", "stopped", "failed", "damaged"]
+# No host reports "paused", which a reader without GUEST_RULES does not know. `overview` takes it from the findings.
+State = Literal["running", "paused", "starting", "waiting", "stopping", "stopped", "failed", "damaged"]
 
 
 class GuestStatus(msgspec.Struct, frozen=True):
     """`node` is the present or last host. `why` explains a guest that should run and does not, and `risk` is the reason
-    why a failure of its host would not restart it."""
+    why a failure of its host would not restart it. `attempts` is the number of its recent starts. The last three
+    fields are those of its record."""
 
     name: str
     state: State
@@ -34,6 +35,10 @@ class GuestStatus(msgspec.Struct, frozen=True):
     risk: str = ""
     restarts: tuple[Restart, ...] = ()
     version: int = 0
+    attempts: int = 0
+    apart: str = ""
+    hosts: tuple[int, ...] = ()
+    returns_to: int = 0
 
 
 class HostStatus(msgspec.Struct, frozen=True):
@@ -66,7 +71,7 @@ def status_of(guest: Guest, wait: str, label: Label) -> GuestStatus:
     why, facts = "; ".join(filter(None, (guest.reason, wait))), guest.definition
     return GuestStatus(
         guest.name, state, node, facts.memory, guest.priority, facts.datastores, why[:TEXT_MAX], risk[:TEXT_MAX],
-        guest.restarts, guest.version,
+        guest.restarts, guest.version, len(guest.attempts), guest.apart, guest.hosts, guest.returns_to,
     )  # fmt: skip
 
 
@@ -91,23 +96,31 @@ def overview(statuses: Mapping[int, ProgramStatus]) -> Overview:
         }
     reported = (guest for each in hosts.values() for guest in each.guests)
     guests = {each.name: each for each in sorted(reported, key=lambda g: (g.name, g.version, g.state == "running"))}
+    for node, each in hosts.items():
+        for finding in (finding for finding in each.host.findings if finding.kind == PAUSED):
+            for name in guests.keys() & finding.guests:
+                if (guests[name].state, guests[name].node) == ("running", node):
+                    guests[name] = replace(guests[name], state="paused", why=finding.text)
     return Overview(hosts, list(guests.values()), sorted(statuses.keys() - hosts.keys()))
 
 
-def without_room(seen: Overview, failed: int) -> list[GuestStatus]:
-    """Returns the guests of a host for which the other hosts would have no memory if it failed."""
-    active = [guest for guest in seen.guests if guest.state in ACTIVE]
-    hosts = {node: each.host for node, each in seen.hosts.items() if node != failed and each.host.takes_guests}
-    room = {node: host.memory - _memory_on(node, active) for node, host in hosts.items()}
-    left = []
-    for guest in sorted((each for each in active if each.node == failed), key=lambda g: (-g.priority, g.name)):
-        needs = Definition("", guest.name, "", guest.memory, {}, guest.datastores)
-        if able := hosts_for(Guest(needs, failed), hosts, room):
-            room[able[0]] -= guest.memory
+def without_place(seen: Overview, failed: int) -> tuple[list[GuestStatus], list[GuestStatus]]:
+    """Returns the guests of a host that no other host could run if it failed. The first list has those that lack only
+    the memory, and the second one those that their rule `hosts` keeps from all other hosts."""
+    active = sorted((guest for guest in seen.guests if guest.state in ACTIVE), key=lambda g: (-g.priority, g.name))
+    hosts = [each.host for node, each in seen.hosts.items() if node != failed]
+    placement = Placement(hosts, (_as_record(guest, starter=guest.node) for guest in active))
+    too_large, confined = [], []
+    for guest in (each for each in active if each.node == failed):
+        if able := placement.hosts_for(record := _as_record(guest)):
+            placement.add(record, able[0])
+        elif guest.hosts and not placement.homes_for(record):
+            confined.append(guest)
         else:
-            left.append(guest)
-    return left
+            too_large.append(guest)
+    return too_large, confined
 
 
-def _memory_on(node: int, guests: Iterable[GuestStatus]) -> int:
-    return sum(guest.memory for guest in guests if guest.node == node)
+def _as_record(guest: GuestStatus, starter: int = 0) -> Guest:
+    needs = Definition("", guest.name, "", guest.memory, {}, guest.datastores)
+    return Guest(needs, guest.node, starter=starter, apart=guest.apart, hosts=guest.hosts)

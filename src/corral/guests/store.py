@@ -32,17 +32,19 @@ _in_thread: Final = Threads(1)
 # The images may be on other datastores, which can hang while that of the records works.
 _for_images: Final = Threads(1)
 _for_starts: Final = Threads(4)
+_for_checks: Final = Threads(1)
 
 
 def encode(guest: Guest) -> bytes:
+    """Returns the content of a record. One with rules has the format 2, which a service without GUEST_RULES refuses."""
     body = msgspec.json.encode(guest) + b"\n"
-    return b"corral guest 1 %08x\n%b" % (zlib.crc32(body), body)
+    return b"corral guest %d %08x\n%b" % (2 if guest.apart or guest.hosts else 1, zlib.crc32(body), body)
 
 
 def decode(content: bytes, uuid: str) -> Guest | str:
     """Returns the guest, or the reason why the record is invalid."""
     head, _, body = content.partition(b"\n")
-    if head != b"corral guest 1 %08x" % zlib.crc32(body):
+    if head not in (b"corral guest %d %08x" % (number, zlib.crc32(body)) for number in (1, 2)):
         return "it is damaged or edited, or was written by a later version"
     try:
         guest = msgspec.json.decode(body, type=Guest)
@@ -155,9 +157,29 @@ class Store:
     def refreshed(self, definitions: Sequence[Definition]) -> list[Definition]:
         return [images.refreshed(each) for each in definitions]
 
+    @_for_images
+    def confirmed(self, definition: Definition, in_use: Collection[str]) -> Definition:
+        return images.confirmed(definition, in_use)
+
     @_for_starts
     def doubt(self, definition: Definition, in_use: Collection[str]) -> str:
         return images.doubt(definition, in_use)
+
+    @_for_starts
+    def misplaced(self, definition: Definition, places: Mapping[str, str]) -> str:
+        return images.misplaced(definition, places)
+
+    @_for_checks
+    def all_misplaced(self, definitions: Sequence[Definition], places: Mapping[str, str]) -> dict[str, str]:
+        return {each.uuid: images.misplaced(each, places) for each in definitions}
+
+    @_for_checks
+    def missing_media(self, definitions: Sequence[Definition]) -> dict[str, list[str]]:
+        return {each.uuid: images.missing_media(each.xml) for each in definitions}
+
+    @_for_checks
+    def look_suspicious(self, definitions: Sequence[Definition], in_use: Collection[str]) -> set[str]:
+        return images.look_suspicious(definitions, in_use)
 
 
 def _provide_reserve(path: Path) -> None:

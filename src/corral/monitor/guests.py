@@ -1,13 +1,12 @@
 """The protected guests in a snapshot, and the checks of `corral health` for them."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
-from corral.api.host import ProgramStatus
 from corral.base.ids import NodeId
-from corral.base.text import quoted
-from corral.guests.records import NAME
-from corral.guests.status import GuestStatus, Overview, overview, without_room
+from corral.base.text import quoted, shell_word
+from corral.guests.records import CANNOT_RECEIVE, CANNOT_SEND, CANNOT_START, KEPT_EDIT, NAME, UNREACHED, Host
+from corral.guests.status import ACTIVE, GuestStatus, Overview, overview, without_place
 from corral.monitor.findings import HealthFinding
 from corral.monitor.hostchecks import Failed
 from corral.monitor.snapshot import Snapshot
@@ -15,25 +14,19 @@ from corral.monitor.steps import NextStep, Site
 from corral.monitor.verdict import CheckCode
 
 NAMED_MAX: Final = 5
+DOWN: Final = ("waiting", "failed", "paused")
+PAGE: Final = "docs/workloads/high-availability.md"
 LOG: Final = "journalctl -e -u 'corral-guests@*'"
 
 
 def guests_in(snapshot: Snapshot) -> Overview:
-    conditions = ((node, state.condition) for node, state in snapshot.known.items() if state.condition is not None)
-    return overview(
-        {
-            node: ProgramStatus(each.data, each.is_fresh)
-            for node, condition in conditions
-            for each in condition.statuses
-            if each.name == NAME
-        }
-    )
+    return overview(snapshot.statuses(NAME))
 
 
 def check_guests(snapshot: Snapshot) -> Failed:
     seen = guests_in(snapshot)
     for guest in seen.guests:
-        if guest.state in ("waiting", "failed"):
+        if guest.state in DOWN:
             yield CheckCode.GUEST_DOWN, 0, GuestDown(guest.name, guest.state, guest.why)
         elif guest.risk and guest.state != "stopped":
             yield CheckCode.GUEST_NOT_PROTECTED, guest.node, GuestAtRisk(guest.name, guest.state, guest.risk)
@@ -49,14 +42,54 @@ def check_guests(snapshot: Snapshot) -> Failed:
     for node, status in seen.hosts.items():
         if status.host.problem and not status.host.is_away:
             yield CheckCode.GUEST_HOST_UNFIT, node, UnfitHost(status.host.problem)
-        if left := without_room(seen, node):
+        yield from _findings_of(status.host, seen)
+        left, confined = without_place(seen, node)
+        if left:
             yield CheckCode.GUEST_MEMORY_LOW, node, LowMemory([g.name for g in left], sum(g.memory for g in left))
+        for guest in confined:
+            reason = "no other host that its rule allows takes guests"
+            yield CheckCode.GUEST_NOT_PROTECTED, node, GuestAtRisk(guest.name, guest.state, reason)
+    yield from _broken_rules(seen)
+
+
+def _findings_of(host: Host, seen: Overview) -> Failed:
+    """Yields the results of the checks that a host has made. They matter for the guests that should run."""
+    wanted = {guest.name for guest in seen.guests if guest.state != "stopped"}
+    for finding in host.findings:
+        names = [name for name in finding.guests if name in wanted] * host.takes_guests
+        if finding.kind == KEPT_EDIT:
+            yield CheckCode.GUEST_EDIT_KEPT, host.node, KeptEdit("".join(finding.guests), finding.text)
+        elif finding.kind == UNREACHED:
+            yield CheckCode.GUEST_CANNOT_MIGRATE, host.node, NoMigration([], host.node, finding.node, finding.text)
+        elif finding.kind == CANNOT_START and names:
+            yield CheckCode.GUEST_CANNOT_START, host.node, NoStart(names, finding.text)
+        elif finding.kind == CANNOT_SEND and names:
+            yield CheckCode.GUEST_CANNOT_MIGRATE, host.node, NoMigration(names, host.node, None, finding.text)
+        elif finding.kind == CANNOT_RECEIVE and names:
+            yield CheckCode.GUEST_CANNOT_MIGRATE, host.node, NoMigration(names, None, host.node, finding.text)
+
+
+def _broken_rules(seen: Overview) -> Failed:
+    groups: dict[tuple[str, NodeId], list[str]] = {}
+    for guest in (each for each in seen.guests if each.state in ACTIVE):
+        if guest.hosts and guest.node not in guest.hosts:
+            yield CheckCode.GUEST_MISPLACED, guest.node, Misplaced([guest.name], None)
+        if guest.apart:
+            groups.setdefault((guest.apart, guest.node), []).append(guest.name)
+    for (group, node), names in groups.items():
+        if names[1:]:
+            yield CheckCode.GUEST_MISPLACED, node, Misplaced(names, group)
+
+
+def _named(guests: Sequence[str]) -> str:
+    more = f" and {len(guests) - NAMED_MAX} more" * (len(guests) > NAMED_MAX)
+    return ", ".join(map(quoted, guests[:NAMED_MAX])) + more
 
 
 def explain_guests(seen: Overview, name: str | None) -> Iterator[dict[str, Any]]:
     """Yields a step of `corral explain` for the guest of this name, or without one for each that should run."""
     for guest in seen.guests:
-        if (guest.name == name and guest.state != "running") or (name is None and guest.state in ("waiting", "failed")):
+        if (guest.name == name and guest.state != "running") or (name is None and guest.state in DOWN):
             text = f"the guest {quoted(guest.name)} {_explained(guest)}"
             yield {"kind": "guest", "text": text, "guest": guest.name, "state": guest.state, "node": guest.node or None}
 
@@ -74,14 +107,14 @@ class GuestDown(HealthFinding, frozen=True):
     reason: str
 
     def cause(self, site: Site, node: NodeId) -> str:
-        state = "stays off" if self.state == "failed" else "is not started yet"
+        state = {"failed": "stays off", "paused": "is paused"}.get(self.state, "is not started yet")
         return f"the guest {quoted(self.guest)} {state}: {self.reason}"
 
     def next_step(self, site: Site, node: NodeId) -> NextStep:
         if self.state == "failed":
             command = site.corral(site.asked, "guest", "start", "--", self.guest)
             return site.step(site.asked, "remove the cause, and start it", command)
-        text = "it starts when that cause has ended; this shows its state"
+        text = "it runs when that cause has ended; this shows its state"
         return site.step(site.asked, text, site.corral(site.asked, "guest", "list"))
 
 
@@ -104,7 +137,7 @@ class UnfitHost(HealthFinding, frozen=True):
         return f"{site.node(node)} takes no protected guests, and its own may not be restarted: {self.problem}"
 
     def next_step(self, site: Site, node: NodeId) -> NextStep:
-        return site.step(node, "remove that cause (docs/workloads/high-availability.md); this shows the log", LOG)
+        return site.step(node, f"remove that cause ({PAGE}); this shows the log", LOG)
 
 
 class LowMemory(HealthFinding, frozen=True):
@@ -112,10 +145,71 @@ class LowMemory(HealthFinding, frozen=True):
     memory: int
 
     def cause(self, site: Site, node: NodeId) -> str:
-        more = f" and {len(self.guests) - NAMED_MAX} more" * (len(self.guests) > NAMED_MAX)
-        names = ", ".join(map(quoted, self.guests[:NAMED_MAX])) + more
-        return f"if {site.node(node)} fails, no other host has memory for {names} ({self.memory >> 20} MiB)"
+        return (
+            f"if {site.node(node)} fails, no other host has memory for {_named(self.guests)} ({self.memory >> 20} MiB)"
+        )
 
     def next_step(self, site: Site, node: NodeId) -> NextStep:
         text = "stop guests, bring a host back, or add memory; this shows the guests"
         return site.step(site.asked, text, site.corral(site.asked, "guest", "list"))
+
+
+class NoStart(HealthFinding, frozen=True):
+    guests: list[str]
+    reason: str
+
+    def cause(self, site: Site, node: NodeId) -> str:
+        return f"{site.node(node)} could not start {_named(self.guests)}: {self.reason}"
+
+    def next_step(self, site: Site, node: NodeId) -> NextStep:
+        return NextStep(
+            f"remove that cause, or limit the guest to other hosts with `corral guest protect --hosts` ({PAGE})"
+        )
+
+
+class NoMigration(HealthFinding, frozen=True):
+    """An empty `guests` stands for all guests, and a node of None for all hosts."""
+
+    guests: list[str]
+    source: NodeId | None
+    target: NodeId | None
+    reason: str
+
+    def cause(self, site: Site, node: NodeId) -> str:
+        ways = (f" {word} {site.node(each)}" for word, each in (("from", self.source), ("to", self.target)) if each)
+        return f"{_named(self.guests) or 'guests'} could not migrate{''.join(ways)}: {self.reason}"
+
+    def next_step(self, site: Site, node: NodeId) -> NextStep:
+        cause = "remove that cause" if self.guests else f"let root of {site.node(node)} log in there by ssh"
+        return NextStep(f"{cause}, or a drain will fail ({PAGE})")
+
+
+class Misplaced(HealthFinding, frozen=True):
+    """The guests of the group `apart` share a host. If that is None, a guest runs outside its allowed hosts."""
+
+    guests: list[str]
+    apart: str | None
+
+    def cause(self, site: Site, node: NodeId) -> str:
+        if self.apart is None:
+            return f"the guest {_named(self.guests)} runs on {site.node(node)}, which its rule does not allow"
+        return f"{_named(self.guests)} of the group {quoted(self.apart)} run together on {site.node(node)}"
+
+    def next_step(self, site: Site, node: NodeId) -> NextStep:
+        command = site.corral(site.asked, "guest", "migrate", "--", self.guests[-1])
+        return site.step(site.asked, "when another host can take it, migrate it", command)
+
+
+class KeptEdit(HealthFinding, frozen=True):
+    guest: str
+    path: str
+
+    def cause(self, site: Site, node: NodeId) -> str:
+        return (
+            f"{site.node(node)} had a definition or a snapshot of the guest {quoted(self.guest)} that its record "
+            f"lacks, and has moved that to {self.path}"
+        )
+
+    def next_step(self, site: Site, node: NodeId) -> NextStep:
+        text = "repeat that change on the host of the guest if you need it, and then remove the file"
+        return site.step(node, text, f"rm {shell_word(self.path)}")

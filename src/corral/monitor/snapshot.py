@@ -11,6 +11,7 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
+from corral.api.host import ProgramStatus
 from corral.asking import Corrald, silence
 from corral.base.capabilities import Capability
 from corral.base.errors import ClusterError, NotMember
@@ -81,6 +82,12 @@ class Snapshot(msgspec.Struct, frozen=True):
     @property
     def known(self) -> dict[NodeId, NodeState]:
         return {node: state for node, state in self.nodes.items() if isinstance(state, NodeState)}
+
+    def statuses(self, name: str) -> dict[NodeId, ProgramStatus]:
+        """Returns the status of this name from each node on which a program has set one."""
+        conditions = ((node, state.condition) for node, state in self.known.items() if state.condition is not None)
+        kept = ((node, each) for node, condition in conditions for each in condition.statuses if each.name == name)
+        return {node: ProgramStatus(each.data, each.is_fresh) for node, each in kept}
 
     @property
     def not_known(self) -> dict[NodeId, NotKnown]:

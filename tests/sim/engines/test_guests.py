@@ -9,10 +9,13 @@ import pytest
 from corral import ClusterError
 from tests.sim.replay import run_seeds
 from tests.support.guests import faults, stories
+from tests.support.guests.libvirt import CD, SECRET
 from tests.support.plants.guest_plants import PLANTS
 
 
-@pytest.mark.parametrize("story", [*stories.BY_POWER, *stories.BY_KEYS], ids=lambda story: story.__name__)
+@pytest.mark.parametrize(
+    "story", [*stories.BY_POWER, *stories.BY_KEYS, *stories.BY_BOTH], ids=lambda story: story.__name__
+)
 def test_story(story):
     stories.tell(story)
 
@@ -28,7 +31,7 @@ def test_each_pair_of_faults_after_an_action():
 
         async def body(world, pair=pair, seed=seed):
             world.seen = set(pair)
-            await world.add_guest("g", 1)
+            await world.add_guest("g", 1, devices=(CD, SECRET, "")[seed % 3])
             await world.add_guest("other", 2)
             action = faults.ACTIONS[seed % len(faults.ACTIONS)]
             acting = asyncio.create_task(action(world, world.hosts[1], "g"))

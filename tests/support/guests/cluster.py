@@ -7,10 +7,15 @@ from msgspec.structs import replace
 
 import corral
 from corral.base.ids import MemberId
+from corral.guests import definition as definitions
 from corral.guests.ledger import Promise
 from corral.guests.records import Records
 
 OPTIONS = ("rw", "lost=kill", "grace=50")
+
+
+def datastore_of(path):
+    return path.split("/")[1]
 
 
 class Port:
@@ -58,7 +63,14 @@ class Cluster:
 
     async def mounts(self):
         await self._answer()
-        return (corral.Mount("data", "/data", self._host.mount, OPTIONS),)
+        return self._host.mounts()
+
+    async def mount_changes(self):
+        last = None
+        while True:
+            if last != self._host.mounts():
+                yield (last := await self.mounts())
+            await asyncio.sleep(0.5)
 
     async def members(self):
         await self._answer()
@@ -137,7 +149,26 @@ class Store:
 
     async def examine(self, definition, places, in_use):
         obstacle = definition.obstacle or await self.doubt(definition, in_use)
-        return replace(definition, datastores=("data",), obstacle=obstacle)
+        datastores = {datastore_of(each.path) for each in definitions.files(definition.xml)} & {*places.values()}
+        if "data" not in datastores:
+            obstacle = obstacle or "its disk is not on a datastore"
+        return replace(definition, datastores=tuple(sorted(datastores)), obstacle=obstacle)
+
+    async def confirmed(self, definition, in_use):
+        scratch = self._world.scratch.get(definition.uuid, ())
+        return replace(definition, obstacle="", backups=tuple(sorted({*definition.backups, *scratch})))
+
+    async def misplaced(self, definition, places):
+        return ""
+
+    async def all_misplaced(self, definitions, places):
+        return {}
+
+    async def missing_media(self, definitions):
+        return {}
+
+    async def look_suspicious(self, definitions, in_use):
+        return set()
 
     async def refreshed(self, definitions):
         return list(definitions)
@@ -145,41 +176,94 @@ class Store:
     async def doubt(self, definition, in_use):
         await self._use()
         top, used = self._world.images[definition.uuid], definition.disks["vda"]
-        return f"the overlay {top} may have newer data" * (top != used and top.startswith(used))
+        found = {top} if top != used and top.startswith(used) else set()
+        found |= {each for each in self._world.scratch.get(definition.uuid, ()) if each.rpartition("-")[0] == used}
+        return "".join(f"the overlay {each} may have newer data" for each in sorted(found - {*definition.backups})[:1])
 
 
 class Ledger:
-    """`on_kill` is called for each guest that this process kills."""
+    def __init__(self, host):
+        self._host = host
 
-    def __init__(self, host, on_kill=lambda: None):
-        self._host, self._on_kill = host, on_kill
+    def wake_keeper(self):
+        if (keeper := self._host.keeper) is not None:
+            self._host.keeper_process.loop.call_later(0.002, keeper.guard)
 
     def entries(self):
         return dict(self._host.entries)
 
-    def put(self, uuid, entry):
+    def _write(self):
         if not self._host.has_space:
             raise OSError(errno.ENOSPC, "the local disk is full")
+
+    def put(self, uuid, entry):
+        self._write()
         self._host.entries.pop(uuid, None)
         if entry is not None:
             self._host.entries[uuid] = entry
 
+    def protected(self):
+        return self._host.protected
+
+    def set_protected(self, uuids):
+        self._write()
+        self._host.protected = set(uuids)
+
+    def keep_edit(self, uuid, digest, xml):
+        self._write()
+        self._host.edits[uuid, digest] = xml
+
+    def edits(self):
+        return sorted(self._host.edits)
+
     def promise(self):
-        return self._host.promise or Promise(problem="its watchdog is not armed yet")
+        return self._host.promise or Promise(problem="its watchdog is not tested yet")
 
     def set_promise(self, promise):
         self._host.promise = promise
 
-    def kill(self, entry):
-        found = [each for each in self._host.libvirt.domains.values() if each.name == entry.name and each.qemu]
-        for domain in found:
-            self._on_kill()
+
+class Qemus:
+    """The world judges each signal."""
+
+    def __init__(self, host):
+        self._host, self._world = host, host.world
+
+    def _of(self, name):
+        return [each for each in self._host.libvirt.domains.values() if each.name == name and each.qemu]
+
+    def exists(self, name):
+        return bool(self._of(name))
+
+    def halt(self, name):
+        for domain in self._of(name):
+            self._world.check_isolated(self._host)
+            domain.is_halted, domain.continued_at = True, None
+
+    def is_halted(self, name):
+        return all(each.is_halted for each in self._of(name))
+
+    def resume(self, name):
+        for domain in self._of(name):
+            domain.is_halted, domain.continued_at = False, None
+            if domain.qemu == "running":
+                self._world.check_alone(self._host, domain)
+
+    def kill(self, name):
+        for domain in (found := self._of(name)):
+            self._world.check_killed(self._host, domain)
             self._host.libvirt.crash(domain)
         return bool(found)
+
+    async def with_failed_files(self, names, working, failed):
+        await asyncio.sleep(self._world.latency())
+        return [each.name for name in names for each in self._of(name) if self._host.has_failed_file(each)]
 
 
 class Watchdog:
     def __init__(self, host, seconds):
+        if not host.has_watchdog:
+            raise corral.ClusterError("there is no watchdog")
         self._host, self._seconds = host, seconds
         self.feed()
 

@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from corral import ClusterError
 from corral.guests.records import End, Wanted
+from tests.support.guests.libvirt import CD, SECRET
 from tests.support.guests.world import World
 
 SETTLE_SECONDS = 400
@@ -71,6 +72,44 @@ def network_down(world, host):
     yield
     for each in world.hosts.values():
         each.has_network = True
+
+
+@contextmanager
+def switch_reboots(world, host):
+    with network_down(world, host), array_down(world, host):
+        yield
+
+
+@contextmanager
+def second_mount_fails(world, host):
+    """Its guardian kills no guest."""
+    if host.isos:
+        host.isos, host.cd_failures = "failed", host.cd_failures + 1
+    yield
+    host.isos = host.isos and "working"
+
+
+@contextmanager
+def unused_datastore_removed(world, host):
+    domains = (domain for each in world.hosts.values() if each.is_on for domain in each.libvirt.domains.values())
+    if not any(CD in (domain.live or "") for domain in domains):
+        for each in world.hosts.values():
+            each.isos = None
+    yield
+    for each in world.hosts.values():
+        each.isos = each.isos or "working"
+
+
+@contextmanager
+def halted_qemu_continued(world, host):
+    for each in (each for each in world.hosts.values() if each.is_on):
+        for domain in (domain for domain in each.libvirt.domains.values() if domain.is_halted):
+            domain.is_halted, domain.continued_at = False, world.now
+    yield
+
+
+def secret_lost(world, host):
+    return without(host, "has_secret")
 
 
 @contextmanager
@@ -145,6 +184,8 @@ def libvirt_restarts(world, host):
 @contextmanager
 def datastore_full(world, host):
     world.is_full = True
+    if host.is_on:
+        host.libvirt.pause_for_io()
     yield
     world.is_full = False
 
@@ -160,7 +201,8 @@ def qemu_crashes(world, host):
 FAULTS = (
     power_lost, all_power_lost, host_shuts_down, isolated, network_lost, lun_lost, array_down, network_down,
     corrald_restarts, corrald_crashes, mount_fails, service_crashes, keeper_crashes, service_stopped, service_hangs,
-    keeper_hangs, libvirt_hangs, libvirt_restarts, datastore_full, qemu_crashes,
+    keeper_hangs, libvirt_hangs, libvirt_restarts, datastore_full, qemu_crashes, switch_reboots, second_mount_fails,
+    unused_datastore_removed, halted_qemu_continued, secret_lost,
 )  # fmt: skip
 # After these, the service may not learn why a guest has ended.
 HIDE_ENDS = {libvirt_restarts, service_stopped, service_crashes, keeper_crashes}
@@ -222,9 +264,27 @@ async def drain(world, host, uuid):
     await host.request("drain")
 
 
+async def edit(world, host, uuid):
+    """It may change a copy on any host."""
+    copies = [each for each in world.hosts.values() if each.is_on and uuid in each.libvirt.domains]
+    await virsh(
+        world.rng.choice(copies or [host]), "change", uuid, world.rng.choice(("edit", "snapshot", "checkpoint"))
+    )
+
+
+async def eject(world, host, uuid):
+    await virsh(host, "eject", uuid)
+
+
+async def back_up(world, host, uuid):
+    await virsh(host, "back_up", uuid)
+    await asyncio.sleep(world.rng.choice((0.1, 20)))
+    await virsh(host, "end_backup", uuid)
+
+
 ACTIONS = (
     stop_by_hand, stop_by_command, start_by_hand, start_by_command, start_by_command, migrate_by_hand,
-    migrate_by_command, snapshot_by_hand, snapshot_by_command, drain,
+    migrate_by_command, snapshot_by_hand, snapshot_by_command, drain, edit, edit, eject, back_up,
 )  # fmt: skip
 
 
@@ -252,7 +312,7 @@ async def operate(world, uuid, touched, until):
 async def disturb(world, host, delay):
     await asyncio.sleep(delay)
     fault, seconds = world.rng.choice(world.kinds), world.rng.choice((1, 5, 30, 55, 70, 100, 150))
-    seconds += 60 * (fault is isolated)
+    seconds += 60 * (fault in (isolated, switch_reboots))
     world.note(f"{fault.__name__} on host {host.node} for {seconds} s")
     world.seen.add(fault)
     with fault(world, host):
@@ -277,16 +337,25 @@ async def settle(world):
 def check_end(world, touched):
     """GUEST-2: a guest runs unless an operator has stopped it, or the cause for which it stays off is shown."""
     shown = world.shown()
+    world.check_marks()
+    for host in world.hosts.values():
+        has_guest = any(each.qemu for each in host.libvirt.domains.values())
+        assert has_guest or host.resets_at is None, f"GUEST-6: the watchdog of host {host.node} runs without a guest"
+        assert not any(each.is_halted or each.has_io_error for each in host.libvirt.domains.values()), (
+            f"GUEST-2: a guest stands still on host {host.node}"
+        )
     for uuid, record in world.records.items():
         if world.executing(uuid):
             assert shown[uuid].state in ("running", "stopping"), f"GUEST-2: {uuid} runs, and is {shown[uuid]}"
             assert record.runner_on(world.executing(uuid)[0].node), f"GUEST-1: {uuid} runs without a runner"
         elif record.wanted is Wanted.FAILED:
             is_unknown = record.end is End.UNKNOWN and world.seen & HIDE_ENDS
-            assert len(record.attempts) == 3 or is_unknown, f"GUEST-2: {uuid} is given up: {record.reason}"
+            assert is_unknown, f"GUEST-2: {uuid} is given up: {record.reason}"
             assert shown[uuid].why
+        elif record.wanted is Wanted.ON and "overlay" in shown[uuid].why + record.definition.obstacle:
+            assert "overlay" in shown[uuid].why
         elif record.definition.obstacle and record.wanted is Wanted.ON:
-            assert "overlay" in shown[uuid].why, f"GUEST-2: {uuid} stays suspended: {shown[uuid]}"
+            raise AssertionError(f"GUEST-2: {uuid} stays suspended: {shown[uuid]}")
         else:
             assert record.wanted is Wanted.OFF, f"GUEST-2: {uuid} does not run: {shown.get(uuid)}"
             assert uuid in touched, f"GUEST-2: {uuid} counts as stopped, and no operator has stopped it"
@@ -295,9 +364,12 @@ def check_end(world, touched):
 async def stormy(world):
     rng, touched = world.rng, set()
     world.kinds, world.faults, world.seen = rng.sample(FAULTS, rng.choice((2, 3, 6, len(FAULTS)))), [], set()
-    world.kinds += [isolated] * rng.randrange(3)
+    world.kinds += [rng.choice((isolated, isolated, switch_reboots))] * rng.randrange(3)
     for number in range(rng.randint(2, 5)):
-        await world.add_guest(f"g{number}", rng.choice(list(world.hosts)), rng.choice((10, 50, 90)))
+        node, other = rng.sample(list(world.hosts), 2)
+        rules = rng.choice(({}, {}, {"apart": "pair"}, {"hosts": (node, other)}))
+        devices = rng.choice(("", CD, SECRET))
+        await world.add_guest(f"g{number}", node, rng.choice((10, 50, 90)), devices=devices, **rules)
     world.is_slow, until = rng.random() < 0.3, world.now + 300
     operators = [asyncio.create_task(operate(world, uuid, touched, until)) for uuid in list(world.records)[1:]]
     while world.now < until:

@@ -1,21 +1,27 @@
-"""A libvirt daemon with its QEMUs, and the client of the service. The daemon can hang and restart."""
+"""A libvirt daemon with its QEMUs, and the client of the service. The daemon can hang and restart. It keeps
+snapshots and checkpoints for each host, and a guest can have a CD on a second datastore, a secret and a backup."""
 
 import asyncio
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cache
 
 from corral import ClusterError
 from corral.guests import definition
-from corral.guests.records import Domain, End
+from corral.guests.definition import Snapshots
+from corral.guests.records import Copy, Domain, End
 from tests.support.guests.processes import Process
 
 HOOK_SECONDS = 60
 parse = cache(definition.parse)
 
 
-def xml_of(uuid, image, mebibytes):
-    disk = f"<disk type='file'><source file='{image}'/><target dev='vda'/></disk>"
+CD = "<disk type='file' device='cdrom'><source file='/isos/setup'/><target dev='sda'/><readonly/></disk>"
+SECRET = "<disk type='file'><encryption><secret uuid='key'/></encryption></disk>"
+
+
+def xml_of(uuid, image, mebibytes, devices=""):
+    disk = f"<disk type='file'><source file='{image}'/><target dev='vda'/></disk>{devices}"
     head = f"<name>{uuid}</name><uuid>{uuid}</uuid><memory>{mebibytes << 10}</memory>"
     return f"<domain>{head}<devices>{disk}</devices></domain>"
 
@@ -23,7 +29,8 @@ def xml_of(uuid, image, mebibytes):
 @dataclass(eq=False)
 class Machine:
     """A guest in one libvirt. `qemu` is None, "paused" for a migration, or "running". `lock` is the count of the
-    failures of the mount when it opened its image. `run` changes with each end."""
+    failures of the mount when it opened its image. `cd_lock` is that of the second datastore. `run` changes with each
+    end."""
 
     name: str
     stored: str | None = None
@@ -33,18 +40,30 @@ class Machine:
     lock: int = -1
     run: int = 0
     has_job: bool = False
+    cd_lock: int = -1
+    is_halted: bool = False
+    continued_at: float | None = None
+    has_io_error: bool = False
+    backups: tuple = ()
+    snapshots: dict = field(default_factory=dict)
+    checkpoints: dict = field(default_factory=dict)
+
+    def copy(self):
+        packed = definition.pack(Snapshots(self.snapshots, self.checkpoints))
+        return Copy(self.live and parse(self.live), self.stored and parse(self.stored), packed, self.backups)
 
 
 class Libvirt:
     def __init__(self, host, stored):
         self.host, self.world = host, host.world
-        self.domains = {uuid: Machine(uuid, xml) for uuid, xml in stored.items()}
+        self.domains = stored
         self.process = Process(self.world, host, "libvirt")
         self.changes = 0
         self.listener = None
 
     def stored(self):
-        return {uuid: each.stored for uuid, each in self.domains.items() if each.stored}
+        kept = ((uuid, each) for uuid, each in self.domains.items() if each.stored)
+        return {uuid: Machine(uuid, it.stored, snapshots=it.snapshots, checkpoints=it.checkpoints) for uuid, it in kept}
 
     def restart(self):
         """The new daemon knows neither the reasons of earlier ends nor the jobs of the old one."""
@@ -63,6 +82,7 @@ class Libvirt:
 
     def _end(self, domain, end):
         domain.live, domain.qemu, domain.end, domain.run, domain.has_job = None, None, end, domain.run + 1, False
+        domain.is_halted, domain.continued_at, domain.has_io_error, domain.backups = False, None, False, ()
         if domain.stored is None:
             self.domains.pop(domain.name, None)
         self.world.note(f"{domain.name} has ended on host {self.host.node}: {end}")
@@ -99,11 +119,15 @@ class Libvirt:
             await self.host.wait_usable()
             if domain.run != run or not self.world.can_open(self.host, domain, is_incoming=state == "paused"):
                 raise ClusterError("QEMU cannot open or lock its image")
+            if SECRET in xml and not self.host.has_secret:
+                raise ClusterError("libvirt reports: Secret not found")
         except ClusterError:
             if domain.run == run:
                 self._end(domain, End.FAILED)
             raise
-        domain.qemu, domain.lock = state, self.host.failures
+        domain.qemu, domain.lock, domain.cd_lock = state, self.host.failures, self.host.cd_failures
+        if self.host.isos != "working":
+            domain.live = xml.replace(CD, "")
 
     def _execute(self, domain):
         domain.qemu = "running"
@@ -117,23 +141,78 @@ class Libvirt:
                 None if each.live else each.end,
                 each.qemu == "running",
                 parse(each.live).memory if each.live else 0,
+                each.has_io_error,
             )
             for uuid, each in self.domains.items()
         }
 
-    async def definitions(self, names):
-        found = (self.domains[uuid] for uuid in names if uuid in self.domains)
-        return {each.name: (each.live and parse(each.live), each.stored and parse(each.stored)) for each in found}
+    async def copies(self, names):
+        return {uuid: self.domains[uuid].copy() for uuid in names if uuid in self.domains}
 
     async def define(self, xml):
         uuid = parse(xml).uuid
         self.domains.setdefault(uuid, Machine(uuid)).stored = xml
         self.changes += 1
 
-    async def undefine(self, uuid):
-        self._find(uuid).stored = None
+    async def undefine(self, uuid, seen):
+        if self._find(uuid).copy() != seen:
+            raise ClusterError("it has just been changed")
+        self.domains[uuid].stored = None
+        self.changes += 1
         if not self.domains[uuid].live:
             del self.domains[uuid]
+
+    async def define_snapshots(self, uuid, packed):
+        domain, wanted = self._find(uuid), definition.unpack(packed)
+        domain.snapshots, domain.checkpoints = (
+            wanted.snapshots | domain.snapshots,
+            wanted.checkpoints | domain.checkpoints,
+        )
+        self.changes += 1
+
+    async def forget_snapshots(self, uuid, packed):
+        for name in definition.unpack(packed).snapshots:
+            self._find(uuid).snapshots.pop(name, None)
+
+    async def change(self, uuid, kind):
+        """Edits the stored definition, or makes a snapshot or a checkpoint. Each leaves a mark, which must not get
+        lost."""
+        domain, mark = self._find(uuid), f"<{kind}{self.world.scheduler.steps}/>"
+        if domain.stored is None or (kind != "edit" and domain.live and (domain.has_job or domain.qemu != "running")):
+            raise ClusterError("the domain is transient, or has a job")
+        if kind == "edit":
+            domain.stored = domain.stored.replace("<devices>", f"{mark}<devices>")
+        else:
+            getattr(domain, f"{kind}s")[mark] = mark
+        self.world.marks[mark], self.changes = uuid, self.changes + 1
+        self.world.note(f"{uuid} gets {mark} on host {self.host.node}")
+
+    async def eject(self, uuid):
+        domain = self._idle(uuid)
+        domain.live, domain.stored = (xml and xml.replace(CD, "") for xml in (domain.live, domain.stored))
+        self.changes += 1
+
+    async def back_up(self, uuid):
+        """Begins a backup, whose scratch file has the disk as its backing file."""
+        domain = self._idle(uuid)
+        domain.backups, domain.has_job = (f"{self.world.images[uuid]}-{self.world.scheduler.steps}",), True
+        self.world.scratch.setdefault(uuid, set()).update(domain.backups)
+        self.changes += 1
+
+    async def end_backup(self, uuid):
+        if (domain := self._find(uuid)).backups:
+            self.world.scratch[uuid] -= {*domain.backups}
+            domain.backups, domain.has_job, self.changes = (), False, self.changes + 1
+
+    def pause_for_io(self):
+        for domain in (each for each in self.domains.values() if each.qemu == "running"):
+            domain.has_io_error, self.changes = True, self.changes + 1
+
+    async def retry_io(self, uuid):
+        domain = self._find(uuid)
+        had_error, domain.has_io_error = domain.has_io_error, domain.has_io_error and self.world.is_full
+        self.changes += 1
+        return "there is no space for its disk vda" * had_error
 
     async def start(self, uuid):
         domain = self._find(uuid)
@@ -147,13 +226,15 @@ class Libvirt:
 
     def _idle(self, uuid):
         domain = self._find(uuid)
-        if domain.qemu != "running" or domain.has_job:
+        if domain.qemu != "running" or domain.has_job or domain.is_halted:
             raise ClusterError("the domain does not run, or has a job")
         return domain
 
     async def migrate(self, uuid, target, persists=True, undefines=False):
         """The destination resumes the guest. If the source dies after it has paused, the guest is lost or moves."""
         domain, other = self._idle(uuid), target.libvirt
+        if domain.snapshots:
+            raise ClusterError("libvirt reports: cannot migrate domain with snapshots")
         domain.has_job, run = True, domain.run
         try:
             if other is None or not (target.has_network and self.host.has_network):
@@ -163,23 +244,26 @@ class Libvirt:
             if domain.run == run and self.process.is_alive:
                 domain.has_job = False
                 if domain.qemu == "paused":
-                    domain.stored = None if undefines else domain.stored
+                    if undefines:
+                        self.world.excuse_marks(domain)
+                        domain.stored = None
                     self._end(domain, End.MIGRATED)
 
     async def receive(self, source, xml, run, sender, daemon, persists):
         await self._hook("migrate", xml)
         domain = self.domains.setdefault(source.name, Machine(source.name))
         await self._launch(domain, xml, "paused")
-        own = domain.run
+        own, stored = domain.run, source.stored
         await asyncio.sleep(self.world.rng.choice((0.2, 3, 20)))
         await self.host.wait_usable()
         is_whole = daemon.is_alive and source.run == run and source.qemu == "running" and domain.qemu == "paused"
+        is_whole = is_whole and not (source.is_halted or domain.is_halted)
         if not (is_whole and sender.host.has_network and self.host.has_network and domain.lock == self.host.failures):
             if domain.run == own:
                 self._end(domain, End.FAILED)
             raise ClusterError("the migration has failed")
         source.qemu, source.lock = "paused", -1
-        domain.stored = source.stored if persists else domain.stored
+        domain.stored = stored if persists else domain.stored
         self._execute(domain)
 
     async def switch_image(self, uuid, image):
@@ -219,17 +303,39 @@ class Hypervisor:
     async def check_hook(self):
         pass
 
-    async def definitions(self, names):
-        return await self._call("definitions", names)
+    def is_defined(self, name):
+        return name in self._host.libvirt.domains and self._host.libvirt.domains[name].stored is not None
 
-    async def missing_networks(self, xml):
-        return []
+    async def copies(self, names):
+        return await self._call("copies", names)
+
+    async def lacks(self, definitions):
+        await self._call("states")
+        lacks_secret = not self._host.has_secret
+        return {
+            it.uuid: (["its secret key is missing"] * (SECRET in it.xml and lacks_secret), "") for it in definitions
+        }
+
+    async def migration_obstacles(self, running):
+        return {each.uuid: "" for each in running}
+
+    async def reach(self, uri):
+        pass
+
+    async def define_snapshots(self, uuid, packed):
+        await self._call("define_snapshots", uuid, packed)
+
+    async def forget_snapshots(self, uuid, packed):
+        await self._call("forget_snapshots", uuid, packed)
+
+    async def retry_io(self, uuid):
+        return await self._call("retry_io", uuid)
 
     async def define(self, xml):
         await self._call("define", xml)
 
-    async def undefine(self, uuid):
-        await self._call("undefine", uuid)
+    async def undefine(self, uuid, seen):
+        await self._call("undefine", uuid, seen)
 
     async def start(self, uuid, *, from_disk):
         await self._call("start", uuid)
@@ -237,7 +343,7 @@ class Hypervisor:
     async def stop(self, uuid, *, force):
         await self._call("stop", uuid)
 
-    async def migrate(self, uuid, target):
+    async def migrate(self, uuid, target, seconds):
         await self._call("migrate", uuid, self._host.world.hosts[target.node])
 
     async def snapshot(self, uuid, overlays):

@@ -2,10 +2,14 @@
 
 import asyncio
 from contextlib import suppress
+from itertools import product
+
+from msgspec.structs import replace
 
 from corral import ClusterError
-from corral.guests.records import Wanted
+from corral.guests.records import CANNOT_START, KEPT_EDIT, Wanted
 from tests.support.guests import faults
+from tests.support.guests.libvirt import CD, SECRET
 
 
 def nodes_of(world, uuid):
@@ -35,15 +39,17 @@ async def a_host_that_is_switched_off_is_replaced_at_once(world):
     assert sorted(node for number in range(6) for node in nodes_of(world, f"g{number}")) == [2, 2, 2, 3, 3, 3]
 
 
-async def an_isolated_host_ends_its_guest_first(world):
+async def an_isolated_host_halts_its_guest_first(world):
     await world.add_guest("g", 1)
     with faults.isolated(world, world.hosts[1]):
         await asyncio.sleep(55)
         assert nodes_of(world, "g") == [1]
         assert "may still run on h1" in world.shown()["g"].why
         await runs_within(world, "g", 50, not_on=1)
-    assert world.starts[-1][0] < world.active_at + 93
-    assert not world.resets
+        assert world.starts[-1][0] < world.active_at + 93
+        world.hosts[1].kills = False
+    await asyncio.sleep(10)
+    assert (len(world.with_qemu("g")), world.resets) == (1, [])
 
 
 async def the_watchdog_resets_a_host_whose_keeper_hangs(world):
@@ -115,7 +121,6 @@ async def an_outdated_copy_does_not_start(world):
     await world.add_guest("g", 1)
     await world.hosts[1].request("stop", "g")
     await faults.virsh(world.hosts[2], "define", world.records["g"].definition.xml)
-    await asyncio.sleep(5)
     with suppress(ClusterError):
         await faults.virsh(world.hosts[2], "start", "g")
     await stays_off(world, "g")
@@ -212,19 +217,21 @@ async def a_second_start_by_hand_is_refused(world):
         assert nodes_of(world, "g") == [1]
 
 
-async def attempts_are_limited_and_come_back(world):
+async def repeated_crashes_get_growing_pauses(world):
     await world.add_guest("g", 1)
 
-    async def crash():
+    async def pause():
+        began = world.now
         with faults.qemu_crashes(world, world.executing("g")[0]):
-            await asyncio.sleep(10)
+            await runs_within(world, "g", 320)
+        seconds = world.now - began
+        await asyncio.sleep(10)
+        return round(seconds / 5) * 5
 
-    await crash()
-    await asyncio.sleep(3700)
-    for _ in range(4):
-        await crash()
-    assert world.records["g"].wanted is Wanted.FAILED, "GUEST-2: the attempts have no end"
-    assert [node for _, _, node in world.starts] == [1, 1, 1, 2, 3]
+    assert [await pause() for _ in range(8)] == [0, 0, 5, 15, 60, 120, 300, 300], "GUEST-2"
+    assert [node for _, _, node in world.starts[:4]] == [1, 1, 2, 3]
+    await asyncio.sleep(650)
+    assert await pause() == 0
 
 
 async def guests_return_in_their_order(world):
@@ -250,15 +257,21 @@ async def memory_goes_to_the_higher_priority(world):
 
 async def a_host_that_shuts_down_hands_its_guest_over(world):
     await world.add_guest("g", 1)
-    world.hosts[1].stop_keeper(with_host=True)
-    await runs_within(world, "g", 5, not_on=1)
+    await world.add_guest("bound", 1, devices=SECRET)
+    with faults.secret_lost(world, world.hosts[2]), faults.secret_lost(world, world.hosts[3]):
+        world.hosts[1].stop_keeper(with_host=True)
+        await asyncio.sleep(40)
+    await runs_within(world, "bound", 70, not_on=1)
+    assert (world.records["g"].restarts, world.records["g"].returns_to, world.hosts[1].is_on) == ((), 1, False)
+    assert nodes_of(world, "g")
+    assert world.records["bound"].restarts
 
 
 async def a_host_shuts_down_without_its_libvirt(world):
     await world.add_guest("g", 1)
     world.hosts[1].libvirt.process.kill()
     world.hosts[1].stop_keeper(with_host=True)
-    await runs_within(world, "g", 250, not_on=1)
+    await runs_within(world, "g", 410, not_on=1)
 
 
 async def a_damaged_record_starts_nothing_and_keeps_the_self_fencing(world):
@@ -270,22 +283,294 @@ async def a_damaged_record_starts_nothing_and_keeps_the_self_fencing(world):
         await stays_off(world, "g")
 
 
+async def an_outage_of_all_hosts_ends_no_guest(world):
+    for node in world.hosts:
+        await world.add_guest(f"g{node}", node)
+    for seconds in (65, 600):
+        with faults.switch_reboots(world, None):
+            await asyncio.sleep(seconds)
+            assert not any(world.executing(f"g{node}") for node in world.hosts)
+        for node in world.hosts:
+            await runs_within(world, f"g{node}", 10)
+        await asyncio.sleep(10)
+    assert (len(world.starts), world.resets, {each.state for each in world.shown().values()}) == (3, [], {"running"})
+
+
+async def a_halted_guest_that_is_continued_is_killed(world):
+    await world.add_guest("g", 1)
+    with faults.isolated(world, world.hosts[1]):
+        await asyncio.sleep(80)
+        with faults.halted_qemu_continued(world, None):
+            await asyncio.sleep(2.5)
+        assert not world.with_qemu("g"), "GUEST-1: the guest runs, and another host is about to start it"
+
+
+async def a_late_removal_of_a_runner_fails_after_the_return(world):
+    """Host 2 has decided that the guest has ended, and its write comes when host 1 has continued it."""
+    await world.add_guest("g", 1)
+    with faults.switch_reboots(world, None):
+        await asyncio.sleep(70)
+        seen = world.records["g"]
+    await runs_within(world, "g", 10)
+    await world.hosts[2].service.store.replace("g", seen, replace(seen, runners=()))
+    await asyncio.sleep(10)
+    assert (len(world.starts), nodes_of(world, "g")) == (1, [1])
+
+
+async def a_halted_guest_is_not_recorded_as_running(world):
+    """An operator has declared its host dead, although that returns with its mount."""
+    await world.add_guest("g", 1)
+    with faults.switch_reboots(world, None):
+        await asyncio.sleep(70)
+        world.store(world.hosts[2], "g", replace(world.records["g"], runners=(), wanted=Wanted.OFF, version=99))
+    await stays_off(world, "g")
+    assert not world.with_qemu("g"), "GUEST-7: a halted guest without a runner is not killed"
+
+
+async def a_halted_guest_outlasts_its_keeper_and_its_service(world):
+    await world.add_guest("g", 1)
+    with faults.switch_reboots(world, None):
+        for fault in (faults.service_crashes, faults.keeper_crashes, faults.service_stopped):
+            await asyncio.sleep(65)
+            with fault(world, world.hosts[1]):
+                await asyncio.sleep(30)
+                assert not world.executing("g")
+    await runs_within(world, "g", 10)
+    assert (len(world.starts), world.resets) == (1, [])
+
+
+async def a_stop_without_the_datastore_leaves_the_keeper(world):
+    await world.add_guest("g", 1)
+    with faults.switch_reboots(world, None):
+        world.hosts[1].stop_keeper(with_host=False)
+        await asyncio.sleep(2000)
+        assert not world.executing("g")
+    await runs_within(world, "g", 10)
+    await asyncio.sleep(20)
+    assert (len(world.starts), world.resets, world.hosts[1].keeper, world.hosts[1].resets_at) == (1, [], None, None)
+
+
+async def the_watchdog_runs_only_beside_a_guest(world):
+    def armed():
+        return [node for node, host in world.hosts.items() if host.resets_at is not None]
+
+    await world.add_guest("g", 1)
+    assert armed() == [1], "GUEST-6"
+    await world.hosts[1].request("migrate", "g", node=2)
+    await asyncio.sleep(5)
+    assert armed() == [2], "GUEST-6"
+
+
+async def a_start_waits_for_the_watchdog(world):
+    await world.add_guest("g", 1)
+    await world.hosts[1].request("stop", "g")
+    await asyncio.sleep(10)
+    with faults.keeper_hangs(world, world.hosts[1]):
+        await world.hosts[1].request("start", "g")
+        await runs_within(world, "g", 60)
+        assert all(each.ends_after for each in world.records["g"].runners), "GUEST-2: it would never be restarted"
+
+
+async def a_second_fence_method_needs_a_watchdog(world):
+    """The power switch fails with the cords of its host, and the keys then prove no end of the guests."""
+    world.hosts[1].has_watchdog = False
+    world.hosts[1].stop_keeper(with_host=False)
+    await asyncio.sleep(5)
+    world.hosts[1].start_keeper()
+    await asyncio.sleep(15)
+    assert "there is no watchdog" in world.hosts[1].service.me.problem
+    await world.add_guest("g", 2)
+    with faults.network_lost(world, world.hosts[2]), faults.power_lost(world, world.hosts[2]):
+        await runs_within(world, "g", 110)
+
+
+async def the_end_of_a_mount_kills_only_the_guests_that_use_it(world):
+    for name in ("ejected", "reads"):
+        await world.add_guest(name, 1, devices=CD)
+    await faults.eject(world, world.hosts[1], "ejected")
+    with faults.second_mount_fails(world, world.hosts[1]):
+        await asyncio.sleep(10)
+    await faults.eject(world, world.executing("reads")[0], "reads")
+    with faults.unused_datastore_removed(world, None):
+        await asyncio.sleep(30)
+        assert [uuid for _, uuid, _ in world.starts] == ["ejected", "reads", "reads"], "GUEST-7"
+        world.hosts[1].power_off()
+        await runs_within(world, "ejected", 110)
+
+
+async def a_guest_continues_after_an_io_error(world):
+    await world.add_guest("g", 1)
+    with faults.datastore_full(world, world.hosts[1]):
+        await asyncio.sleep(20)
+        assert (world.shown()["g"].state, "no space" in world.shown()["g"].why) == ("paused", True)
+    await asyncio.sleep(30)
+    assert (world.shown()["g"].state, world.hosts[1].libvirt.domains["g"].has_io_error) == ("running", False)
+
+
+async def host_failures_use_no_attempts(world):
+    await world.add_guest("g", 1)
+    for _ in range(6):
+        with faults.power_lost(world, world.executing("g")[0]):
+            await runs_within(world, "g", 15)
+        await asyncio.sleep(20)
+
+
+async def an_overcommitted_host_restarts_its_guest(world):
+    for node in world.hosts:
+        for name in "ab":
+            await world.add_guest(f"{name}{node}", node, mebibytes=4608)
+    world.hosts[1].libvirt.crash(world.hosts[1].libvirt.domains["a1"])
+    await runs_within(world, "a1", 5)
+
+
+async def a_host_that_lacks_a_secret_is_named_and_tried_last(world):
+    await world.add_guest("g", 1, devices=SECRET)
+    await world.add_guest("large", 3, mebibytes=4096)
+    with faults.secret_lost(world, world.hosts[2]):
+        await asyncio.sleep(320)
+        assert world.hosts[2].service.me.finding("g", CANNOT_START) == "its secret key is missing"
+        world.hosts[1].power_off()
+        await runs_within(world, "g", 15)
+        assert world.records["g"].attempts == (3,)
+        with faults.secret_lost(world, world.hosts[3]), faults.qemu_crashes(world, world.hosts[3]):
+            await asyncio.sleep(60)
+            assert {*world.records["g"].attempts} == {2, 3}
+            assert "Secret not found" in world.shown()["g"].why
+    await runs_within(world, "g", 130)
+
+
+async def guests_of_a_group_avoid_each_other(world):
+    await world.add_guest("large", 3, mebibytes=4096)
+    for node in (1, 2):
+        await world.add_guest(f"dc{node}", node, apart="dc")
+    with faults.power_lost(world, world.hosts[1]):
+        await runs_within(world, "dc1", 15)
+        assert nodes_of(world, "dc1") == [3], "GUEST-8"
+    await asyncio.sleep(30)
+    await world.hosts[1].request("drain")
+    await world.hosts[3].request("migrate", "dc1")
+    assert nodes_of(world, "dc1") == [2]
+
+
+async def a_guest_keeps_to_its_hosts(world):
+    await world.add_guest("g", 1, hosts=(1, 3))
+    with suppress(ClusterError):
+        await faults.virsh(world.hosts[1], "migrate", "g", world.hosts[2])
+    await world.hosts[3].request("drain")
+    with faults.power_lost(world, world.hosts[1]):
+        await asyncio.sleep(60)
+        assert "may run only on h1, h3" in world.shown()["g"].why
+        await runs_within(world, "g", 90)
+
+
+async def a_host_dies_during_a_backup(world):
+    for name in ("recorded", "late"):
+        await world.add_guest(name, 1)
+    await faults.virsh(world.hosts[1], "back_up", "recorded")
+    await asyncio.sleep(2)
+    await faults.virsh(world.hosts[1], "back_up", "late")
+    world.hosts[1].power_off()
+    await runs_within(world, "recorded", 15)
+    await asyncio.sleep(30)
+    assert "may have newer data" in world.shown()["late"].why
+    await world.hosts[2].request("start", "late", force=True)
+    await runs_within(world, "late", 5)
+
+
+async def an_edit_that_was_not_recorded_is_kept(world):
+    await world.add_guest("g", 1)
+    await faults.virsh(world.hosts[1], "change", "g", "edit")
+    with faults.power_lost(world, world.hosts[1]):
+        await runs_within(world, "g", 15)
+        await faults.virsh(world.executing("g")[0], "change", "g", "edit")
+    await asyncio.sleep(30)
+    world.check_marks()
+    assert [each.kind for each in world.hosts[1].service.me.findings] == [KEPT_EDIT]
+
+
+async def an_edit_during_a_migration_is_kept(world):
+    await world.add_guest("g", 1)
+    migration = asyncio.create_task(world.hosts[1].request("migrate", "g", node=2))
+    while not (world.hosts[2].libvirt.domains.get("g") and world.hosts[2].libvirt.domains["g"].qemu):  # noqa: ASYNC110
+        await asyncio.sleep(0.01)
+    await faults.virsh(world.hosts[1], "change", "g", "edit")
+    await migration
+    await asyncio.sleep(10)
+    world.check_marks()
+
+
+async def an_old_copy_never_becomes_the_valid_one(world):
+    await world.add_guest("g", 1)
+    old = world.records["g"].definition.xml
+    await faults.virsh(world.hosts[1], "change", "g", "edit")
+    await asyncio.sleep(5)
+    await faults.virsh(world.hosts[2], "define", old)
+    await faults.virsh(world.hosts[1], "migrate", "g", world.hosts[2], False)
+    await asyncio.sleep(10)
+    world.check_marks()
+
+
+async def a_drain_takes_stopped_guests_and_snapshots_along(world):
+    for name in ("runs", "off"):
+        await world.add_guest(name, 1)
+    await world.hosts[1].request("stop", "off")
+    await asyncio.sleep(5)
+    for name, kind in product(("runs", "off"), ("edit", "snapshot", "checkpoint")):
+        await faults.virsh(world.hosts[1], "change", name, kind)
+    while (await world.hosts[1].request("drain")).lines:
+        pass
+    await asyncio.sleep(10)
+    assert not world.hosts[1].libvirt.domains, "GUEST-4: a drained host has a definition"
+    assert not world.hosts[1].edits, "GUEST-9: a change was not taken along"
+    world.check_marks()
+    await asyncio.sleep(130)
+    for name, record in list(world.records.items()):
+        await world.hosts[record.home].request("migrate", name, node=record.returns_to)
+    await asyncio.sleep(10)
+    assert [(each.home, each.returns_to, each.restarts) for each in world.records.values()] == [(1, 0, ())] * 2
+    world.check_marks()
+
+
 BY_POWER = (
     a_host_that_is_switched_off_is_replaced_at_once, a_host_that_never_ends_its_restart_is_fenced,
     a_host_whose_libvirt_hangs_is_passed_over, the_stop_command_outlasts_its_host, a_late_start_does_not_undo_a_stop,
     a_guest_on_a_host_without_its_service_is_not_restarted, a_snapshot_that_is_not_recorded_keeps_the_guest_off,
-    a_recorded_snapshot_is_used, memory_goes_to_the_higher_priority,
+    a_recorded_snapshot_is_used, memory_goes_to_the_higher_priority, host_failures_use_no_attempts,
+    an_overcommitted_host_restarts_its_guest, a_host_that_lacks_a_secret_is_named_and_tried_last,
+    guests_of_a_group_avoid_each_other, a_guest_keeps_to_its_hosts, a_host_dies_during_a_backup,
+    an_edit_that_was_not_recorded_is_kept, a_drain_takes_stopped_guests_and_snapshots_along,
+    an_edit_during_a_migration_is_kept, an_old_copy_never_becomes_the_valid_one,
 )  # fmt: skip
 BY_KEYS = (
-    an_isolated_host_ends_its_guest_first, the_watchdog_resets_a_host_whose_keeper_hangs,
-    a_return_begins_the_wait_anew, single_outages_and_restarts_end_no_guest, a_member_without_its_lun_reports_the_end,
-    a_guest_is_killed_when_its_guardian_does_not_do_it, a_shutdown_outlasts_a_reboot_before_it_is_recorded,
-    a_second_start_by_hand_is_refused, attempts_are_limited_and_come_back, guests_return_in_their_order,
-    a_host_that_shuts_down_hands_its_guest_over, a_damaged_record_starts_nothing_and_keeps_the_self_fencing,
-    a_late_testimony_clears_no_newer_start, a_host_with_a_full_local_disk_reports_the_end,
-    an_outdated_copy_does_not_start, a_host_shuts_down_without_its_libvirt,
-)  # fmt: skip
+    an_isolated_host_halts_its_guest_first,
+    the_watchdog_resets_a_host_whose_keeper_hangs,
+    a_return_begins_the_wait_anew,
+    single_outages_and_restarts_end_no_guest,
+    a_member_without_its_lun_reports_the_end,
+    a_guest_is_killed_when_its_guardian_does_not_do_it,
+    a_shutdown_outlasts_a_reboot_before_it_is_recorded,
+    a_second_start_by_hand_is_refused,
+    repeated_crashes_get_growing_pauses,
+    guests_return_in_their_order,
+    a_host_that_shuts_down_hands_its_guest_over,
+    a_damaged_record_starts_nothing_and_keeps_the_self_fencing,
+    a_late_testimony_clears_no_newer_start,
+    a_host_with_a_full_local_disk_reports_the_end,
+    an_outdated_copy_does_not_start,
+    a_host_shuts_down_without_its_libvirt,
+    an_outage_of_all_hosts_ends_no_guest,
+    a_halted_guest_that_is_continued_is_killed,
+    a_late_removal_of_a_runner_fails_after_the_return,
+    a_halted_guest_outlasts_its_keeper_and_its_service,
+    the_watchdog_runs_only_beside_a_guest,
+    the_end_of_a_mount_kills_only_the_guests_that_use_it,
+    a_guest_continues_after_an_io_error,
+    a_stop_without_the_datastore_leaves_the_keeper,
+    a_halted_guest_is_not_recorded_as_running,
+    a_start_waits_for_the_watchdog,
+)
+BY_BOTH = (a_second_fence_method_needs_a_watchdog,)  # fmt: skip
 
 
 def tell(story, seed=0):
-    faults.play(story, seed, fencing="power" if story in BY_POWER else "keys")
+    faults.play(story, seed, fencing="power" if story in BY_POWER else "both" if story in BY_BOTH else "keys")

@@ -10,10 +10,11 @@ import msgspec
 
 import corral
 from corral.base.time import SECOND
+from corral.guests import definition
 from corral.guests.admission import Admission
-from corral.guests.keeper import ISOLATION_S, Keeper
+from corral.guests.keeper import ISOLATION_S, Keeper, Tools
 from corral.guests.local import Machine
-from corral.guests.records import Wanted
+from corral.guests.records import Guest, Wanted
 from corral.guests.requests import Reply, Request, Requests
 from corral.guests.service import Service
 from corral.guests.status import overview
@@ -21,13 +22,14 @@ from tests.simulator.clock import Clock
 from tests.simulator.loop import Escaped, Scheduler
 from tests.support.engines.notation import line
 from tests.support.guests import cluster
-from tests.support.guests.libvirt import Hypervisor, Libvirt, parse, xml_of
+from tests.support.guests.libvirt import CD, Hypervisor, Libvirt, parse, xml_of
 from tests.support.guests.processes import Process
 
 TICK = 0.5
 LEASE = 2
 GRACE = 50
 DISK_TIMEOUT = 60
+NOTICE_S = 32  # The keeper kills a halted guest that was continued within this time, or its watchdog resets the host.
 MEMORY = 8 << 30
 PROOFS = {"keys": ("keyed",), "power": ("powered",), "both": ("powered", "keyed")}
 
@@ -38,9 +40,9 @@ class Host:
     def __init__(self, world, node):
         self.world, self.node = world, node
         self.is_on = self.has_corrald = self.has_key = False
-        self.has_network = self.has_lun = self.has_space = self.kills = True
-        self.boots = self.incarnation = self.failures = 0
-        self.entries, self._stored = {}, {}
+        self.has_network = self.has_lun = self.has_space = self.kills = self.has_secret = self.has_watchdog = True
+        self.boots = self.incarnation = self.failures = self.cd_failures = 0
+        self.entries, self._stored, self.edits, self.protected, self.isos = {}, {}, {}, None, "working"
         self.libvirt = self.service = self.service_process = self.keeper = self.keeper_process = self.port = None
         self.viewer = self.status = self.promise = self.resets_at = self.restarts_until = self.lun_lost_at = None
         self.lease = self.contact = -1e6
@@ -97,6 +99,18 @@ class Host:
         if self.world.rng.random() < 0.3:
             self.kill_service()
 
+    def mounts(self):
+        """The datastore isos has only a CD. Its state is None while it is removed."""
+        found = [corral.Mount("data", "/data", self.mount, cluster.OPTIONS)]
+        state = self.isos and ("failed" if self.isos == "failed" else self.mount)
+        return (*found, *[corral.Mount("isos", "/isos", state, cluster.OPTIONS)] * bool(state))
+
+    def devices(self):
+        return {"/data": str(self.failures)} | ({"/isos": f"cd {self.cd_failures}"} if self.isos else {})
+
+    def has_failed_file(self, domain):
+        return domain.lock not in (-1, self.failures) or (CD in domain.live and domain.cd_lock != self.cd_failures)
+
     @property
     def is_usable(self):
         world = self.world
@@ -125,11 +139,15 @@ class Host:
         return self.clock.local(self.world.scheduler.now) / SECOND
 
     def start_keeper(self):
+        if self.keeper is not None and self.stops is False:  # The next start replaces a keeper that still stops.
+            self.kill_keeper(restarts=False)
         if not self.is_on or self.keeper is not None:
             return
         process = self.keeper_process = Process(self.world, self, "keeper")
-        ledger = cluster.Ledger(self, lambda: self.world.check_isolated(self))
-        self.keeper = Keeper(ledger, self._time, lambda _, seconds: cluster.Watchdog(self, seconds), "", ISOLATION_S)
+        tools = Tools(
+            f"boot {self.boots}", self._time, cluster.Qemus(self), lambda _, limit: cluster.Watchdog(self, limit)
+        )
+        self.keeper = Keeper(cluster.Ledger(self), tools, "", ISOLATION_S)
         self.keeper.cluster = cluster.Cluster(self, process)
         self.stops = None
         process.spawn(self.keeper.run())
@@ -146,7 +164,7 @@ class Host:
         process = self.service_process = Process(self.world, self, "service")
         machine = Machine(
             "data", f"boot {self.boots}", MEMORY, ISOLATION_S, "", self._time, lambda: self.world.now + self.offset,
-            lambda: {"/data": str(self.failures)},
+            self.devices, cluster.Qemus(self),
         )  # fmt: skip
         hypervisor = Hypervisor(self, lambda *event: process.loop.call_later(0.004, service.guest_changed, *event))
         connection = cluster.Cluster(self, process)
@@ -169,7 +187,12 @@ class Host:
 
     async def _leave(self):
         await self.service.joined.wait()
-        await self.service.leave(with_host=self.stops)
+        if self.stops:
+            await self.requests.mover.evacuate()
+        await self.service.leave(is_empty=self.stops)
+        if self.keeper.promise.halted:
+            self.kill_service()
+            return
         self.keeper.disarm()
         self.kill_keeper(restarts=False)
         if self.stops:
@@ -187,7 +210,8 @@ class Host:
 
 
 class World:
-    """`stopped` has the guests that must not be started, each with its host if it was stopped by hand."""
+    """`stopped` has the guests that must not be started, each with its host if it was stopped by hand. `marks` has
+    the guest of each edit, snapshot and checkpoint. `scratch` has the scratch files of the backups of each guest."""
 
     def __init__(self, seed, hosts=3, fencing="keys", story=None):
         self.rng, self.story, self.scheduler, self.loops = random.Random(seed), story, Scheduler(), []
@@ -195,7 +219,7 @@ class World:
         self.hosts = {node: Host(self, node) for node in range(1, hosts + 1)}
         self.members, self.quorum, self.victims, self.history, self.epoch = {}, set(), {}, [], 0
         self.has_array, self.is_full, self.is_slow = True, False, False
-        self.records, self.images, self.stopped = {}, {}, {}
+        self.records, self.images, self.stopped, self.marks, self.scratch = {}, {}, {}, {}, {}
         self.starts, self.resets, self.active_at = [], [], 0
 
     @property
@@ -233,17 +257,23 @@ class World:
             for loop in (*self.loops, self.scheduler.kernel):
                 loop.unwind()
 
-    async def add_guest(self, uuid, node, priority=50, mebibytes=1024):
+    async def add_guest(self, uuid, node, priority=50, mebibytes=1024, devices="", **rules):
         host, self.images[uuid] = self.hosts[node], f"/data/{uuid}"
-        xml = xml_of(uuid, self.images[uuid], mebibytes)
+        xml = xml_of(uuid, self.images[uuid], mebibytes, devices)
         await host.libvirt.process.call(host.libvirt.define, xml)
         await host.libvirt.process.call(host.libvirt.start, uuid)
-        await host.request("protect", uuid, xml=xml, priority=priority)
+        await host.request("protect", uuid, xml=xml, priority=priority, **rules)
         await asyncio.sleep(1)
 
-    def executing(self, uuid):
+    def with_qemu(self, uuid):
         found = ((host, host.libvirt.domains.get(uuid)) for host in self.hosts.values() if host.is_on)
-        return [host for host, domain in found if domain is not None and domain.qemu == "running"]
+        return {host: domain for host, domain in found if domain is not None and domain.qemu == "running"}
+
+    def executing(self, uuid):
+        def is_halted(domain):
+            return domain.is_halted or (domain.continued_at and self.now < domain.continued_at + NOTICE_S)
+
+        return [host for host, domain in self.with_qemu(uuid).items() if not is_halted(domain)]
 
     def shown(self):
         statuses = {node: host.status for node, host in self.hosts.items() if host.status and node in self.quorum}
@@ -347,7 +377,7 @@ class World:
             return False  # A merge has removed that overlay.
         holders = [
             other
-            for other in self.executing(uuid)
+            for other in self.with_qemu(uuid)
             if other.libvirt.domains[uuid].lock == other.failures
             and (other.node in self.members or other.restarts_until)
         ]
@@ -359,10 +389,49 @@ class World:
         uuid = domain.name
         self.note(f"{uuid} runs on host {host.node}")
         self.starts.append((self.now, uuid, host.node))
-        others = [other for other in self.executing(uuid) if other is not host]
-        assert not others, f"GUEST-1: {uuid} runs on host {host.node} and on host {others[0].node}"
+        self.check_alone(host, domain)
+        record = self.records.get(uuid)
+        assert not isinstance(record, Guest) or record.may_use(host.node), f"GUEST-8: {uuid} runs on host {host.node}"
         used = parse(domain.live).disks["vda"]
         assert used == self.images[uuid], f"GUEST-4: {uuid} starts from {used}, and its data is in {self.images[uuid]}"
+
+    def check_alone(self, host, domain):
+        uuid = domain.name
+        others = [other for other in self.executing(uuid) if other is not host]
+        assert not others, f"GUEST-1: {uuid} runs on host {host.node} and on host {others[0].node}"
+        record = self.records.get(uuid)
+        assert not isinstance(record, Guest) or record.runner_on(host.node), f"GUEST-1: {uuid} runs without a runner"
+
+    def check_killed(self, host, domain):
+        self.note(f"host {host.node} kills {domain.name}")
+        record = self.records.get(domain.name)
+        own = record.runner_on(host.node) if isinstance(record, Guest) else None
+        is_fenced = own and any(it.node == host.node and it.incarnation >= own.incarnation for it in self.history)
+        is_replaceable = domain.is_halted and (is_fenced or own is None)
+        assert host.stops or host.has_failed_file(domain) or domain.continued_at or is_replaceable, (
+            f"GUEST-7: host {host.node} kills the healthy guest {domain.name}"
+        )
+
+    def excuse_marks(self, domain):
+        """The operator deletes a definition, and with it all that is not recorded yet."""
+        recorded = self.text_of(self.records[domain.name].definition)
+        own = (domain.stored or "") + "".join(domain.checkpoints)
+        self.marks = {mark: uuid for mark, uuid in self.marks.items() if mark in recorded or mark not in own}
+
+    @staticmethod
+    def text_of(known):
+        found = definition.unpack(known.snapshots)
+        return known.xml + "".join((*found.snapshots, *found.checkpoints))
+
+    def check_marks(self):
+        kept = "".join(text for host in self.hosts.values() for text in host.edits.values())
+        for mark, uuid in self.marks.items():
+            record = self.records[uuid]
+            assert mark in kept + self.text_of(record.definition), f"GUEST-9: {mark} of {uuid} is lost"
+            if mark not in kept and (home := self.hosts.get(record.home)):
+                domain = home.libvirt.domains[uuid]
+                has_it = mark in domain.stored or mark in domain.snapshots or mark in domain.checkpoints
+                assert has_it, f"GUEST-9: host {record.home} lacks {mark} of {uuid}"
 
     def store(self, host, uuid, record):
         old = self.records.pop(uuid, None)
@@ -392,7 +461,8 @@ class World:
                 self.stopped.pop(uuid)
 
     def check_isolated(self, host):
-        self.note(f"the keeper of host {host.node} kills")
-        assert self.now - host.contact > ISOLATION_S - 6, (
-            f"GUEST-6: host {host.node} kills a guest, and is not isolated"
+        self.note(f"the keeper of host {host.node} halts a guest")
+        is_repeated = any(each.is_halted or each.continued_at for each in host.libvirt.domains.values())
+        assert is_repeated or self.now - host.contact > ISOLATION_S - 6, (
+            f"GUEST-6: host {host.node} halts a guest, and is not isolated"
         )

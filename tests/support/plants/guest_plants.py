@@ -8,6 +8,9 @@ from corral.guests.admission import Admission
 from corral.guests.engine import Restarter
 from corral.guests.keeper import Keeper
 from corral.guests.local import LocalHost
+from corral.guests.migration import Mover
+from corral.guests.placement import Placement
+from corral.guests.recorder import Recorder
 from corral.guests.requests import Requests
 from corral.guests.service import Service
 from tests.support.guests import faults, stories
@@ -36,8 +39,8 @@ PLANTS = (
     Plant("a_removed_key_counts_as_off", "GUEST-1", Service, "_step", "fence.proof in OFF_PROOFS", "True"),
     Plant("the_wait_is_too_short", "GUEST-1", Restarter, "_end_of", "ends_after <=", "ends_after / 2 <="),
     Plant(
-        "the_keeper_does_not_kill", "GUEST-1", Keeper, "_guard", "self._ledger.kill(entry)", "False",
-        stories.an_isolated_host_ends_its_guest_first,
+        "the_keeper_does_not_halt", "GUEST-1", Keeper, "guard", "self._halt_or_resume(entries)", "pass",
+        stories.an_isolated_host_halts_its_guest_first,
     ),
     Plant("an_old_fence_counts", "GUEST-1", Restarter, "_end_of", ">= runner.incarnation", "> 0"),
     Plant(
@@ -79,7 +82,7 @@ PLANTS = (
         stories.a_guest_on_a_host_without_its_service_is_not_restarted,
     ),
     Plant(
-        "overlays_are_overlooked", "GUEST-4", Admission, "_record", "start is not Start.MIGRATION and", "False and",
+        "overlays_are_overlooked", "GUEST-4", Admission, "_fault_of_files", "start is Start.MIGRATION", "True",
         stories.a_snapshot_that_is_not_recorded_keeps_the_guest_off,
     ),
     Plant(
@@ -89,6 +92,64 @@ PLANTS = (
     Plant(
         "keys_are_no_contact", "GUEST-6", Keeper, "_learn", "asked_at - host.isolated", "asked_at * host.has_lease",
         stories.single_outages_and_restarts_end_no_guest,
+    ),
+    Plant(
+        "a_continued_guest_goes_on", "GUEST-1", Keeper, "_halt_or_resume", "self._qemus.is_halted(name)", "True",
+        stories.a_halted_guest_that_is_continued_is_killed,
+    ),
+    Plant(
+        "a_lease_continues_a_guest", "GUEST-1", Keeper, "_halt_or_resume", "uuid in earlier or", "",
+        stories.a_halted_guest_is_not_recorded_as_running,
+    ),
+    Plant(
+        "a_confirmation_only_reads", "GUEST-1", Service, "_judge_halted",
+        "await self.store.replace(uuid, guest, guest)", "True",
+        stories.a_late_removal_of_a_runner_fails_after_the_return,
+    ),
+    Plant(
+        "a_start_needs_no_watchdog", "GUEST-2", Admission, "_record", "await service.local.wait_guarded()", "pass",
+        stories.a_start_waits_for_the_watchdog,
+    ),
+    Plant(
+        "stopped_guests_stay_on_a_drained_host", "GUEST-4", Mover, "drain", "elif stopped and", "elif False and",
+        stories.a_drain_takes_stopped_guests_and_snapshots_along,
+    ),
+    Plant(
+        "the_watchdog_stays_armed", "GUEST-6", Keeper, "guard", "if not entries and", "if False and",
+        stories.the_watchdog_runs_only_beside_a_guest,
+    ),
+    Plant(
+        "the_keeper_kills_at_once", "GUEST-7", Keeper, "_halt_or_resume", "self._qemus.halt(name)", "pass",
+        stories.an_outage_of_all_hosts_ends_no_guest,
+    ),
+    Plant(
+        "the_end_of_any_mount_kills", "GUEST-7", LocalHost, "find_mounts", "each.name in lost and", "",
+        stories.the_end_of_a_mount_kills_only_the_guests_that_use_it,
+    ),
+    Plant(
+        "groups_are_ignored", "GUEST-8", Placement, "add", "+= bool(guest.apart)", "+= 0",
+        stories.guests_of_a_group_avoid_each_other,
+    ),
+    Plant(
+        "the_hook_ignores_the_rule", "GUEST-8", rules, "admitted", "not guest.may_use(runner.node)", "False",
+        stories.a_guest_keeps_to_its_hosts,
+    ),
+    Plant(
+        "an_edit_is_removed_with_its_copy", "GUEST-9", Recorder, "_remove", "if texts[1:] or not", "if False and not",
+        stories.an_edit_that_was_not_recorded_is_kept,
+    ),
+    Plant(
+        "the_source_records_a_late_edit", "GUEST-9", Recorder, "_changed", "new.disks == old.disks and any",
+        "False and any", stories.an_edit_during_a_migration_is_kept,
+    ),
+    Plant(
+        "an_old_copy_awaits_its_guest", "GUEST-9", Admission, "_expect", "while service",
+        "service.hypervisor.is_defined = lambda _: False\n    while service",
+        stories.an_old_copy_never_becomes_the_valid_one,
+    ),
+    Plant(
+        "a_new_home_records_no_snapshots", "GUEST-9", Recorder, "_changed", "if old.snapshots and (", "if False and (",
+        stories.a_drain_takes_stopped_guests_and_snapshots_along,
     ),
 )  # fmt: skip
 BY_BUG = {each.bug: each for each in PLANTS}

@@ -5,16 +5,14 @@ import errno
 import os
 import socket
 import struct
-import subprocess
-import sys
 import threading
 import time
 
 import pytest
 from msgspec.structs import replace
 
-from corral.guests import definition, hook, images, ledger, store
-from corral.guests.records import Guest
+from corral.guests import definition, hook, images, ledger, store, tpm
+from corral.guests.records import Copy, Guest
 from corral.guests.store import Store
 
 UUID = "00000000-0000-4000-8000-000000000001"
@@ -177,14 +175,72 @@ def test_without_its_service_the_hook_refuses_only_protected_guests(tmp_path, mo
         assert "does not answer" in hook.refusal(address, "prepare", xml)
 
 
-def test_only_the_holder_of_a_pid_file_is_killed(tmp_path, monkeypatch):
-    monkeypatch.setattr(ledger, "QEMU_STATE", tmp_path)
-    notes, entry = ledger.Ledger(tmp_path, tmp_path), ledger.Entry("web", "boot", 0, ())
-    assert not notes.kill(replace(entry, name="other"))
-    (tmp_path / "web.pid").write_text(str(os.getpid()))
-    assert not notes.kill(entry)
-    holds = "import fcntl, sys; file = open(sys.argv[1], 'w'); fcntl.lockf(file, fcntl.LOCK_EX, 1); print(); input()"
-    with subprocess.Popen([sys.executable, "-uc", holds, tmp_path / "web.pid"], stdin=-1, stdout=-1) as qemu:
-        qemu.stdout.readline()
-        assert notes.kill(entry)
-        assert qemu.wait() == -9
+def test_without_its_datastore_the_hook_refuses_the_guests_that_had_a_record(tmp_path, monkeypatch):
+    monkeypatch.setattr(hook, "corral_mounts", lambda: {str(tmp_path): "0:50"})
+    monkeypatch.setattr(hook, "STATE", str(tmp_path))
+    address, xml = str(tmp_path / "hook"), xml_with(disk(tmp_path / "web"))
+    ledger.Ledger(tmp_path, tmp_path).set_protected([UUID])
+    assert "is not mounted" in hook.refusal(address, "prepare", xml)
+    assert hook.refusal(address, "prepare", xml.replace(UUID, UUID.replace("1", "2"))) == ""
+    (tmp_path / ".guests").mkdir()  # The guest was unprotected while the service was stopped.
+    assert hook.refusal(address, "prepare", xml) == ""
+
+
+def test_the_ledger_sees_each_change_by_the_other_process(tmp_path):
+    service, keeper = ledger.Ledger(tmp_path, tmp_path), ledger.Ledger(tmp_path, tmp_path)
+    os.utime(tmp_path, (0, 0))
+    for since in range(20):
+        assert [each.since for each in keeper.entries().values()] == [since - 1] * bool(since)
+        service.put(UUID, ledger.Entry("web", "boot", since))
+
+
+def test_a_record_with_a_rule_has_a_format_of_its_own():
+    for guest, head in ((GUEST, b"1"), (replace(GUEST, apart="dc"), b"2"), (replace(GUEST, hosts=(1,)), b"2")):
+        assert store.encode(guest).split()[2] == head
+        assert store.decode(store.encode(guest), UUID) == guest
+
+
+def test_the_files_of_a_backup_and_a_missing_medium_keep_no_guest_off(tmp_path):
+    medium = f"<disk type='file' device='cdrom'><source file='{tmp_path}/cd'/><target dev='sda'/><readonly/></disk>"
+    places, guest = {str(tmp_path): "data"}, definition.parse(xml_with(disk(qcow2(tmp_path / "web")) + medium))
+    scratch = str(qcow2(tmp_path / "web.1700000000", "web"))
+    assert images.look_suspicious([guest], ()) == {UUID}
+    backup = f"<domainbackup><disks><disk name='vda'><scratch file='{scratch}'/></disk></disks></domainbackup>"
+    recorded = definition.to_record(guest, Copy(guest, guest, backups=definition.backup_files(backup)))
+    assert images.examine(recorded, places, ()).obstacle == ""
+    assert images.doubt(images.confirmed(guest, ()), ()) == ""
+    assert not images.look_suspicious([recorded], ())
+    assert images.missing_media(guest.xml) == [*definition.optional_media(guest.xml)] == [f"{tmp_path}/cd"]
+    os.unlink(scratch)
+    assert images.examine(recorded, places, ()).backups == ()
+    (tmp_path / "web").unlink()
+    assert images.look_suspicious([recorded], ()) == {UUID}
+
+
+def test_a_host_without_the_link_to_a_datastore_is_noticed(tmp_path):
+    (tmp_path / "data").mkdir()
+    guest = definition.parse(xml_with(disk(tmp_path / "data/web"), f"<nvram>{tmp_path}/vars/web.fd</nvram>"))
+    assert "NVRAM is not on a datastore" in images.misplaced(guest, {f"{tmp_path}/data": "data"})
+    (tmp_path / "vars").symlink_to("data")
+    assert images.misplaced(guest, {f"{tmp_path}/data": "data"}) == ""
+
+
+@pytest.mark.parametrize(
+    ("is_aided", "passes_lock", "source", "versions", "words"),
+    [
+        (False, False, "", (9_000_000, 7_002_000), ""),
+        (False, False, "", (11_003_000, 10_000_000), ""),
+        (False, False, "", (8_000_000, 6_002_000), "QEMU 7.2"),
+        (False, False, "<source path='/srv/data/tpm'/>", (11_003_000, 10_000_000), "swtpm 0.8"),
+        (False, True, "", (10_000_000, 8_002_000), "shared_filesystems"),
+        (True, True, "", (11_003_000, 10_000_000), ""),
+    ],
+)
+def test_a_tpm_migrates_only_if_its_lock_is_passed_on(monkeypatch, is_aided, passes_lock, source, versions, words):
+    monkeypatch.setattr(tpm, "_can_pass_lock", lambda: passes_lock)
+    monkeypatch.setattr(tpm, "status_of", lambda _: b"<swtpm can_migrate_shared_storage='yes'/>" * is_aided)
+    found = tpm.obstacle(
+        definition.parse(xml_with(f"<tpm><backend type='emulator'>{source}</backend></tpm>")), *versions
+    )
+    assert (words in found, bool(found)) == (True, bool(words))
+    assert tpm.obstacle(definition.parse(xml_with()), *versions) == ""

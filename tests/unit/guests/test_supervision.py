@@ -2,8 +2,10 @@
 
 import asyncio
 import sys
+from types import SimpleNamespace
 
 from corral.guests import main
+from corral.guests.ledger import Promise
 
 # The first run hangs after its first sign of life, and the second one ends well.
 SERVICE = """#!/bin/sh
@@ -18,5 +20,5 @@ def test_a_slow_start_is_awaited_and_a_later_silence_is_not(tmp_path, monkeypatc
     service.chmod(0o700)
     monkeypatch.setattr(sys, "executable", str(service))
     monkeypatch.setattr(main, "SILENT_S", 0.2)
-    asyncio.run(asyncio.wait_for(main._supervise({}, asyncio.Event()), 30))
+    asyncio.run(asyncio.wait_for(main._supervise({}, asyncio.Event(), SimpleNamespace(promise=Promise())), 30))
     assert (tmp_path / "service.log").read_text() == "started\n" * 2

@@ -638,7 +638,7 @@ $("wall").addEventListener("pointerdown", ({ target }) => {
 // --- protected guests ------------------------------------------------------------------------------------------------
 
 const RESTARTS = 20; // The timeline shows so many restarts of guests.
-const GUEST_KINDS = { running: "good", stopped: "faint", waiting: "bad", failed: "bad" };
+const GUEST_KINDS = { running: "good", stopped: "faint", waiting: "bad", failed: "bad", paused: "bad" };
 
 function showProtected() {
   const { hosts = [], guests = [] } = state.protected ?? {};
@@ -651,7 +651,7 @@ function showProtected() {
 
 // A guest that needs attention gets a line with the cause, and the others only their names.
 function protectedCard(node, host, guests) {
-  const used = sum(guests.filter((guest) => guest.state === "running"), (guest) => guest.memory);
+  const used = sum(guests.filter((guest) => ["running", "paused"].includes(guest.state)), (guest) => guest.memory);
   const room = host ? `${size(used)} of ${size(host.memory)}` : "does not report";
   const item = (guest) => {
     const remark = guest.why || (guest.risk && `not protected: ${guest.risk}`);

@@ -161,6 +161,11 @@ class Hosts:
             for process in mounts.processes(node):
                 processes.send(process, number)
 
+    def reconnect(self, node: NodeId) -> None:
+        """Ends the isolation of a host that was not fenced."""
+        self._signal_mounts(node, signal.SIGCONT)
+        self.cluster.resume(node)
+
     def bring_back(self, *nodes: NodeId) -> None:
         for node in nodes:
             (self.directory / f"node{node}.off").unlink(missing_ok=True)

@@ -21,13 +21,14 @@ PLACE: Final = Path("/run/data")  # Every host has the datastore here.
 DEADLINE: Final = Path("/run/watchdog")
 MEMORY: Final = 1 << 30
 FIRST_PORT: Final = 16500
-# Only the two directories with the state of libvirt and of the service outlast the host.
+# Only the directories with the state of libvirt and of the service outlast the host.
 FILES: Final = """
 hostname "node$1"
 mount -t tmpfs none /run
 cp -a /etc /run/etc && mount --bind /run/etc /etc
 for each in /var/lib /var/log /var/cache; do mount -t tmpfs none $each; done
-mkdir -p "host$1/libvirt" "host$1/guests" /etc/libvirt /var/lib/corral-guests
+mkdir -p "host$1/libvirt" "host$1/state" "host$1/guests" /etc/libvirt /var/lib/libvirt /var/lib/corral-guests
+mount --bind "host$1/state" /var/lib/libvirt
 mount --bind "host$1/libvirt" /etc/libvirt && mount --bind "host$1/guests" /var/lib/corral-guests
 for user in libvirt-qemu qemu; do
     grep -q "^$user:" /etc/passwd || echo "$user:x:64055:64055::/:/bin/false" >> /etc/passwd
@@ -37,6 +38,8 @@ ln -s "$2" /run/data
 cat > /etc/libvirt/qemu.conf <<END
 user = "root"
 group = "root"
+swtpm_user = "root"
+swtpm_group = "root"
 dynamic_ownership = 0
 stdio_handler = "file"
 security_driver = "none"

@@ -93,7 +93,7 @@ class HaDemo:
         last = until("both boots of the guest", lambda: self._watcher.boots(guest.address)[-2:-1])[0][1]
         if not began + ISOLATION / 2 < last < started:
             raise Failed(
-                f"the old {guest.name} should have run until its host ended it, but ended after {last - began:.0f} s"
+                f"the old {guest.name} should have run until its host halted it, but ended after {last - began:.0f} s"
             )
         self._row(f"{guest.name} last seen on host {old}", f"{last - began:.1f} s after the isolation")
         self._row(f"{guest.name} runs on host {node}", f"{started - began:.1f} s after the isolation")

@@ -1,0 +1,206 @@
+"""Moves guests away from this host: for a command, for a drain, and before the host shuts down."""
+
+import asyncio
+import logging
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import Final, final
+
+from msgspec.structs import replace
+
+from corral import ClusterError
+from corral.guests import definition as definitions
+from corral.guests.checks import all_know_rules
+from corral.guests.hypervisor import JOB_S
+from corral.guests.placement import Placement
+from corral.guests.records import UNREACHED, Copy, Guest, Wanted
+from corral.guests.service import SETTLE_S, Service
+
+DRAIN_S: Final = 120  # A drained host takes no guests for so long, which is enough to put it on standby.
+SHUTDOWN_S: Final = 120  # Migrations leave this time to the guests that must shut down, or half of the whole time.
+TARGETS_MAX: Final = 3  # A guest tries so many destinations.
+
+log = logging.getLogger("corral.guests")
+
+
+@final
+class Mover:
+    """All methods raise ClusterError and OSError, and return a sentence with their result."""
+
+    def __init__(self, service: Service) -> None:
+        self._service: Final = service
+        self._hypervisor: Final = service.hypervisor
+        self._draining: tuple[str, asyncio.Task[str]] | None = None
+
+    async def migrate(self, guest: Guest, node: int = 0, *, returns: bool = False, seconds: float = JOB_S) -> str:
+        """Migrates a guest live to `node`, or with 0 to the best host that works. With `returns`, its record notes that
+        it should come back after the maintenance of this host."""
+        service, me = self._service, self._service.me.node
+        if guest.definition.obstacle:
+            raise ClusterError(f"{guest.definition.obstacle}; remove that cause first")
+        targets, deadline, errors = self._targets(guest, node), service.machine.clock() + seconds, []
+        with self._migrating(guest.uuid):
+            await self._prepare(guest, returns=returns)
+            for target in targets:
+                if (left := deadline - service.machine.clock()) <= 0 or target not in service.peers.hosts:
+                    continue
+                try:
+                    await self._hypervisor.migrate(guest.uuid, service.peers.hosts[target], left)
+                except ClusterError as error:
+                    errors.append(f"the migration to {service.label(target)} has failed: {error}")
+                else:
+                    break
+            else:
+                raise ClusterError(". ".join(errors) or "its destination has left; try again")
+        await service.settled(
+            guest.uuid, lambda guest: not guest.runner_on(me) and not guest.definition.lacks_snapshots
+        )
+        return f"the guest {guest.name} has migrated to {service.label(target)}"
+
+    def _targets(self, guest: Guest, node: int) -> list[int]:
+        service = self._service
+        placement = Placement(service.peers.hosts.values(), service.records.guests.values())
+        able = placement.hosts_for(guest)
+        if node and node not in able:
+            if (host := service.peers.hosts.get(node)) is None:
+                cause = "it runs no service corral-guests"
+            else:
+                alone = Placement([host], service.records.guests.values())
+                cause = host.problem or "it is in maintenance" * host.is_away or alone.lack_for(guest, service.label)
+            raise ClusterError(f"{service.label(node)} cannot take it: {cause}")
+        if not able:
+            raise ClusterError(placement.lack_for(guest, service.label))
+        unreached = {each.node for each in service.me.findings if each.kind == UNREACHED}
+        return [node] if node else sorted(able, key=unreached.__contains__)[:TARGETS_MAX]
+
+    @contextmanager
+    def _migrating(self, uuid: str) -> Iterator[None]:
+        migrating = self._service.recorder.migrating
+        if uuid in migrating:
+            raise ClusterError("it is migrating already")
+        migrating.add(uuid)
+        try:
+            yield
+        finally:
+            migrating.discard(uuid)
+            self._service.wake()
+
+    async def _copy_of(self, guest: Guest) -> Copy:
+        return (await self._hypervisor.copies({guest.uuid: guest.name})).get(guest.uuid, Copy(None, None))
+
+    async def _prepare(self, guest: Guest, *, returns: bool) -> None:
+        """Writes the snapshots of a running guest into its record, and then removes them from libvirt (GUEST-9)."""
+        service, me = self._service, self._service.me.node
+        copy = await self._copy_of(guest)
+        if copy.live is None:
+            raise ClusterError("it has just ended or migrated; try again when it runs")
+        if reason := (await service.checker.reasons_to_stay([copy], service.peers.hosts))[guest.uuid]:
+            raise ClusterError(reason)
+
+        def prepared(guest: Guest) -> Guest:
+            old = guest.definition
+            if guest.home != me:
+                raise ClusterError("it has just arrived; try again")
+            if old.lacks_snapshots and not definitions.is_part(copy.snapshots, old.snapshots):
+                raise ClusterError("its snapshots are not all defined yet; try again")
+            new = definitions.with_snapshots(old, old.snapshots if old.lacks_snapshots else copy.snapshots)
+            new = replace(new, lacks_snapshots=bool(new.snapshots))
+            return replace(guest, definition=new, returns_to=self._origin(guest) * returns)
+
+        await service.change(guest.uuid, prepared)
+        if copy.snapshots:
+            await self._hypervisor.forget_snapshots(guest.uuid, copy.snapshots)
+
+    def _origin(self, guest: Guest) -> int:
+        """Returns the host to which a guest should return. An earlier one stays while its maintenance lasts."""
+        earlier = self._service.peers.hosts.get(guest.returns_to)
+        is_back = earlier is not None and earlier.takes_guests
+        return guest.returns_to if guest.returns_to and not is_back else self._service.me.node
+
+    async def hand_over(self, guest: Guest, node: int = 0) -> str:
+        """Gives the definition of a stopped guest to `node`, or with 0 to any host until this one is back. So the
+        operator cannot edit a copy here while this host is unable to record that (GUEST-4)."""
+        service, me = self._service, self._service.me.node
+        copy = await self._copy_of(guest)
+
+        def is_current(guest: Guest) -> bool:
+            known = guest.definition
+            has_xml = copy.stored is None or copy.stored.xml == known.xml
+            is_part = known.lacks_snapshots and definitions.is_part(copy.snapshots, known.snapshots)
+            return has_xml and (is_part or copy.snapshots == known.snapshots)
+
+        def released(guest: Guest) -> Guest:
+            if not _can_be_handed_over(guest, me) or not is_current(guest):
+                raise ClusterError("it has just been started or changed; try again")
+            return replace(guest, home=0, returns_to=node or self._origin(guest))
+
+        service.wake()
+        await service.settled(guest.uuid, is_current)
+        await service.change(guest.uuid, released)
+        await service.settled(guest.uuid, lambda _: not self._hypervisor.is_defined(guest.name))
+        return f"the definition of the stopped guest {guest.name} has left {service.label(me)}"
+
+    async def drain(self) -> str:
+        """Moves one guest, and returns "" if none is left. A long migration takes several calls."""
+        service, me = self._service, self._service.me.node
+        service.drains_until = service.machine.clock() + DRAIN_S
+        await service.peers.notify()
+        if self._draining is None:
+            can_read = service.local.entries or service.me.has_records
+            guests = list((await service.store.read()).guests.values()) if can_read else []
+            running = [guest for guest in guests if guest.runner_on(me)]
+            stopped = [guest for guest in guests if _can_be_handed_over(guest, me)]
+            if running:
+                guest = max(running, key=_urgency)
+                self._draining = guest.name, asyncio.create_task(self.migrate(guest, returns=True))
+            elif stopped and all_know_rules(service.peers.hosts):
+                self._draining = stopped[0].name, asyncio.create_task(self.hand_over(stopped[0]))
+            else:
+                return ""
+        name, move = self._draining
+        if not (await asyncio.wait([move], timeout=SETTLE_S))[0]:
+            return f"the guest {name} is still migrating"
+        self._draining = None
+        try:
+            return move.result()
+        except ClusterError as error:
+            service.drains_until = 0
+            raise ClusterError(f"the guest {name} cannot migrate: {error}") from None
+
+    async def evacuate(self) -> None:
+        """Empties a host that shuts down. Its guests migrate one after the other while there is time, and each one that
+        cannot is shut down, so that it starts on another host. It raises nothing."""
+        service, seconds = self._service, self._service.machine.evacuation
+        service.is_leaving, now = True, service.machine.clock()
+        migrations_end = now + seconds - min(SHUTDOWN_S, seconds / 2)
+        known = (service.records.guests.get(uuid) for uuid in service.local.active() if service.me.has_records)
+        guests = sorted((each for each in known if each and each.wanted is Wanted.ON), key=_urgency, reverse=True)
+        waiting = {guest.uuid for guest in guests}
+
+        async def migrate_all() -> None:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(migrations_end - now):
+                    for guest in guests:
+                        try:
+                            await self.migrate(guest, returns=True, seconds=migrations_end - service.machine.clock())
+                        except (ClusterError, OSError) as error:
+                            log.warning(
+                                "the guest %r is shut down, because it cannot migrate: %r", guest.name, str(error)
+                            )
+                        waiting.discard(guest.uuid)
+            waiting.clear()
+
+        async with asyncio.TaskGroup() as tasks:
+            migrations = tasks.create_task(migrate_all())
+            await service.local.shut_down(now + seconds, waiting)
+            migrations.cancel()
+
+
+def _urgency(guest: Guest) -> tuple[int, int]:
+    return guest.priority, guest.definition.memory
+
+
+def _can_be_handed_over(guest: Guest, me: int) -> bool:
+    """Returns whether a guest is off on this host, and needs nothing that only this host has."""
+    is_off = guest.wanted is not Wanted.ON and not guest.runners
+    return guest.home == me and is_off and not (guest.definition.is_saved or guest.definition.obstacle)

@@ -1,0 +1,132 @@
+"""Halts, continues and kills the QEMU processes of this host. It needs no answer from libvirt, and uses no datastore.
+
+A QEMU is found by the lock that it holds on its pid file. SIGSTOP to the process would not halt it, because Linux gives
+that signal to the main thread, which may wait in the kernel for a datastore. So each thread gets the signal. A thread
+for which it is pending runs no further code of QEMU or of the guest.
+"""
+
+import ctypes
+import errno
+import fcntl
+import os
+import re
+import signal
+import struct
+import time
+from collections.abc import Collection, Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Final, final
+
+from corral.guests.hook import corral_lines
+from corral.guests.threads import Threads
+
+QEMU_STATE: Final = Path("/run/libvirt/qemu")
+FLOCK: Final = struct.Struct("hhqqi4x")
+STATE: Final = re.compile(rb"^State:\s+(\w).*^SigPnd:\s+(\w+)", re.MULTILINE | re.DOTALL)
+LOOKS: Final = 5
+
+_tgkill: Final = getattr(ctypes.CDLL(None), "tgkill", lambda *_: None)  # Without it, `is_halted` fails.
+_in_thread: Final = Threads(1)
+
+
+def status_of(name: str) -> bytes:
+    """Returns the file in which libvirt keeps the state of a running guest, or b"". It has facts that no call
+    returns."""
+    with suppress(FileNotFoundError):
+        return (QEMU_STATE / f"{name}.xml").read_bytes()
+    return b""
+
+
+def _pid_of(name: str) -> int:
+    """Returns the pid of the QEMU of a guest, or 0."""
+    with suppress(FileNotFoundError), (QEMU_STATE / f"{name}.pid").open("rb") as file:
+        kind, *_, pid = FLOCK.unpack(fcntl.fcntl(file, fcntl.F_GETLK, FLOCK.pack(fcntl.F_WRLCK, 0, 0, 0, 0)))
+        return 0 if kind == fcntl.F_UNLCK else max(0, int(pid))
+    return 0
+
+
+def _threads_of(pid: int) -> set[int]:
+    with suppress(FileNotFoundError, ProcessLookupError):
+        return set(map(int, os.listdir(f"/proc/{pid}/task")))
+    return set()
+
+
+def _may_run(pid: int, thread: int) -> bool:
+    """Returns whether a thread has neither stopped nor a pending SIGSTOP or SIGKILL. /proc shows the two facts of
+    different moments, so a thread that is just stopping is looked at again."""
+    for look in range(LOOKS):
+        time.sleep(look / 1000)
+        try:
+            found = STATE.search(Path(f"/proc/{pid}/task/{thread}/status").read_bytes())
+        except (FileNotFoundError, ProcessLookupError):
+            return False
+        if found and (found[1] in b"TZX" or int(found[2], 16) & (1 << signal.SIGSTOP - 1 | 1 << signal.SIGKILL - 1)):
+            return False
+    return True
+
+
+def _signal(name: str, number: signal.Signals) -> bool:
+    with suppress(ProcessLookupError):
+        if pid := _pid_of(name):
+            os.kill(pid, number)
+            return True
+    return False
+
+
+def _open_files(pid: int) -> Iterator[tuple[str, str]]:
+    """Yields the link to each open file of a process, with the device number of its mount if that is one of corral."""
+    devices = {number: device for number, device, _ in corral_lines(pid)}
+    for descriptor in os.listdir(f"/proc/{pid}/fd"):
+        with suppress(FileNotFoundError):
+            facts = Path(f"/proc/{pid}/fdinfo/{descriptor}").read_text(errors="replace")
+            yield f"/proc/{pid}/fd/{descriptor}", devices.get(facts.partition("mnt_id:")[2].split()[0], "")
+
+
+def _has_no_server(file: str) -> bool:
+    try:
+        os.statvfs(file)
+    except OSError as error:
+        return error.errno in (errno.ENOTCONN, errno.ECONNABORTED)
+    return False
+
+
+@final
+class Qemus:
+    """The QEMU processes of this host. Each method takes the name of a guest."""
+
+    def exists(self, name: str) -> bool:
+        return bool(_pid_of(name))
+
+    def halt(self, name: str) -> None:
+        """Sends SIGSTOP to each thread, also to those that start meanwhile."""
+        pid, signalled = _pid_of(name), set[int]()
+        while new := _threads_of(pid) - signalled:
+            for thread in new:
+                _tgkill(pid, thread, signal.SIGSTOP)
+            signalled |= new
+
+    def is_halted(self, name: str) -> bool:
+        """Returns whether no thread can run the guest. That is also true if it has no QEMU."""
+        pid = _pid_of(name)
+        return not any(_may_run(pid, thread) for thread in _threads_of(pid))
+
+    def resume(self, name: str) -> None:
+        _signal(name, signal.SIGCONT)
+
+    def kill(self, name: str) -> bool:
+        """Sends SIGKILL, and returns whether there is a QEMU. A killed one may wait for its disk, but runs the guest no
+        more."""
+        return _signal(name, signal.SIGKILL)
+
+    @_in_thread
+    def with_failed_files(self, names: Collection[str], working: Collection[str], failed: Collection[str]) -> list[str]:
+        """Returns those guests whose QEMU has a file of a failed mount open. `working` and `failed` have the device
+        numbers of the known mounts. A mount that was removed from the table has failed if it answers no request."""
+        found = []
+        for name in names:
+            with suppress(OSError):  # The QEMU has ended.
+                files = (each for each in _open_files(_pid_of(name)) if each[1] not in working)
+                if any(device in failed or _has_no_server(file) for file, device in files):
+                    found.append(name)
+        return found

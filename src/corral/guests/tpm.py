@@ -1,0 +1,56 @@
+"""Lets a guest migrate although both hosts keep the state of its TPM in the same directory of a datastore.
+
+swtpm locks that directory, so the swtpm of the destination cannot start beside that of the source. From version 0.8 on
+it passes the lock on by itself, if libvirt knows that the directory is shared. Version 0.7 cannot, but it also
+writes nothing after its guest has left. So the source removes the name of the lock file, and the destination makes a
+new one. These functions block.
+"""
+
+import os
+import subprocess
+from contextlib import suppress
+from functools import cache
+from pathlib import Path
+from typing import Final
+
+from corral.guests import definition as definitions
+from corral.guests.definition import TPM, TPM_STATE
+from corral.guests.qemu import status_of
+from corral.guests.records import Definition
+
+KNOWS_SHARED: Final = 10_009_000  # libvirt has the setting shared_filesystems from this version on.
+STARTS_TPM_LATE: Final = 7_002_000  # From this version on, the QEMU of a destination starts its TPM only at the end.
+
+
+@cache
+def _can_pass_lock() -> bool:
+    with suppress(OSError, subprocess.SubprocessError):
+        return b"cmdarg-migration" in subprocess.check_output(["swtpm", "socket", "--print-capabilities"], timeout=30)
+    return False
+
+
+def _unaided_state(live: Definition) -> str:
+    """Returns the place of the state of a TPM whose swtpm will not pass its lock on, or ""."""
+    path = next((each.path for each in definitions.files(live.xml) if each.role == TPM), "")
+    return "" if not path or b"can_migrate_shared_storage='yes'" in status_of(live.name) else path
+
+
+def obstacle(live: Definition, libvirt_version: int, qemu_version: int) -> str:
+    """Returns the reason why the TPM of a running guest keeps it from migrating, or ""."""
+    if not (path := _unaided_state(live)):
+        return ""
+    if _can_pass_lock():
+        return (
+            "libvirt does not know that the state of its TPM is shared; use libvirt 10.9 or later, add "
+            f"{path} to shared_filesystems in qemu.conf, and stop and start the guest"
+        )
+    if libvirt_version >= KNOWS_SHARED and os.path.realpath(path) != TPM_STATE:
+        return f"its TPM needs swtpm 0.8 or later, or else its state in a bind mount on {TPM_STATE}"
+    return "its TPM needs QEMU 7.2 or later" * (qemu_version < STARTS_TPM_LATE)
+
+
+def release_lock(live: Definition) -> None:
+    """Lets the swtpm of another host start. Call it right before a migration for which there is no `obstacle`."""
+    if _unaided_state(live):
+        for lock in Path(TPM_STATE, live.uuid).glob("*/.lock"):
+            lock.unlink(missing_ok=True)
