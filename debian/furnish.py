@@ -21,6 +21,7 @@ UNITS = {
     "corrald.service": unit.packaged(),
     "corral-metrics.service": unit.metrics(),
     "corral-web.service": unit.web(),
+    "corral-notify.service": unit.notify(),
     "corral-scrub.service": unit.scrub(),
     "corral-scrub.timer": unit.SCRUB_TIMER_TEXT,
 }

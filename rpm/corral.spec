@@ -57,7 +57,7 @@ systemd-tmpfiles --create corral.conf || :
 if [ -d /run/systemd/system ]; then
     systemctl daemon-reload || :
     [ "$1" != 1 ] || systemctl start corral-scrub.timer || :
-    systemctl try-restart corral-metrics corral-web || :
+    systemctl try-restart corral-metrics corral-web corral-notify || :
     # The operator chooses the moment, because programs of the lock service lose their locks at a restart.
     if systemctl --quiet is-active corrald; then
         echo "This node uses the earlier version until you run: systemctl reload corrald"
@@ -70,7 +70,7 @@ fi
 
 %preun
 if [ "$1" = 0 ]; then
-    units="corral-scrub.timer corral-metrics corral-web corral-datastores corrald"
+    units="corral-scrub.timer corral-metrics corral-web corral-notify corral-datastores corrald"
     [ ! -d /run/systemd/system ] || systemctl stop 'corral-guests@*' $units || :
     rm -f /etc/libvirt/hooks/qemu.d/corral
     rm -rf %{home}.former %{home}.upgrade

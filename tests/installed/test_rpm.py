@@ -46,7 +46,7 @@ def test_it_is_installed_used_upgraded_and_removed(empty: Machine, package: Path
     assert "every check passed" in empty.run("corral demo --quick --no-fuse")
     assert empty.run("systemctl is-enabled corrald corral-scrub.timer || true") == "disabled\nenabled\n"
     empty.run("corral init home --node alpha=192.0.2.1; tar -C / -xzkf home/alpha.tar.gz")
-    units = "corrald.service corral-web.service corral-metrics.service corral-guests@data.service"
+    units = "corrald.service corral-web.service corral-metrics.service corral-notify.service corral-guests@data.service"
     units += " corral-datastores.service corral-datastores.target"
     assert empty.run(f"systemd-analyze verify {units} 2>&1") == ""
     assert "corral" in empty.run("id -Gn corral-web").split()

@@ -40,6 +40,7 @@ TASKS: Final = {
         "watch": "event",
         "web": "monitor.web",
         "metrics": "monitor.metrics",
+        "notify": "monitor.notify",
     },
     "Find a cause": {"explain": "monitor.explain", "report": "monitor.report"},
     "Filesystems and LUNs": {"datastore": "datastore", "gfs": "gfs.commands"},

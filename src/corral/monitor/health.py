@@ -34,6 +34,7 @@ from corral.monitor.findings import HealthFinding
 from corral.monitor.guests import check_guests
 from corral.monitor.hostchecks import Failed, check_hosts
 from corral.monitor.losses import ChangesLost
+from corral.monitor.notices import check_notices
 from corral.monitor.ownmounts import waiting_for
 from corral.monitor.remedies import removal_of
 from corral.monitor.scrubs import last_scrubs
@@ -77,6 +78,7 @@ def verdict_of(snapshot: Snapshot, thresholds: Thresholds = DEFAULTS) -> Verdict
         *check_hosts(snapshot, thresholds.used_percent, thresholds.latency_ms),
         *check_datastores(snapshot),
         *check_guests(snapshot),
+        *check_notices(snapshot),
         *((code, CLUSTER, last) for code, last in scrubs if code is not None),
         *(list(_victims(snapshot)) or _services(snapshot, thresholds)),  # a blocked fence is why services wait
         *_program_services(snapshot, thresholds),

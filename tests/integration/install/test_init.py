@@ -19,6 +19,7 @@ BIN = Path(sys.executable).parent
 UNIT = "etc/systemd/system/corrald.service"
 METRICS = "etc/systemd/system/corral-metrics.service"
 WEB = "etc/systemd/system/corral-web.service"
+NOTIFY = "etc/systemd/system/corral-notify.service"
 GUESTS = "etc/systemd/system/corral-guests@.service"
 SCRUB = "etc/systemd/system/corral-scrub"
 
@@ -89,7 +90,7 @@ def test_the_unpacked_machines_are_one_cluster(machines: dict[int, Path], tmp_pa
 def test_systemd_takes_the_unit(tmp_path: Path) -> None:
     assert corral("init", tmp_path / "home", "--node=127.0.0.1", "--prefix", BIN.parent).returncode == 0
     assert unpack(tmp_path / "home" / "node1.tar.gz", tmp_path / "m") == 0
-    for name in (UNIT, METRICS, WEB, GUESTS, f"{SCRUB}.service", f"{SCRUB}.timer"):
+    for name in (UNIT, METRICS, WEB, NOTIFY, GUESTS, f"{SCRUB}.service", f"{SCRUB}.timer"):
         checked = subprocess.run(
             ["systemd-analyze", "verify", tmp_path / "m" / name], capture_output=True, text=True, check=False
         )

@@ -246,7 +246,7 @@ def test_the_guests_are_ordered_in_the_way_of_the_version_that_stays(tmp_path, m
 def test_an_upgrade_restarts_no_service_of_proxmox_or_of_the_guests_itself(tree):
     assert "try-restart 'corral-guests@*'" in tree.command(NEW)
     restarted = re.findall("restart (.*)", (tree.directory / "calls").read_text())
-    assert restarted == ["corral-metrics", "corral-web"]
+    assert restarted == ["corral-metrics", "corral-web", "corral-notify"]
 
 
 @pytest.mark.parametrize(("file", "arguments"), [("debian/corral.postinst", "configure 1"), ("rpm/corral.spec", "2")])

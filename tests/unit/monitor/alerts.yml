@@ -19,7 +19,18 @@ tests:
       - {series: 'corral_fence_victims{job="corral",instance="a"}', values: 0x30 1x30}
       - {series: 'corral_nodes_fenced_total{job="corral",instance="a"}', values: 0x40 1x20}
       - {series: 'corral_nodes_fenced_total{job="corral",instance="b"}', values: 0x40 1x20}
+      - {series: 'corral_cluster_guest_restart_timestamp_seconds{job="corral",instance="a",guest="web"}', values: _x40 2400x20}
+      - {series: 'corral_cluster_guest_restart_timestamp_seconds{job="corral",instance="b",guest="web"}', values: _x40 2400x20}
     alert_rule_test:
+      - {eval_time: 29m, alertname: CorralGuestRestarted}
+      - {eval_time: 59m, alertname: CorralGuestRestarted}
+      - eval_time: 45m
+        alertname: CorralGuestRestarted
+        exp_alerts:
+          - exp_labels: {severity: ticket, cluster: home, guest: web}
+            exp_annotations:
+              summary: The guest web of cluster home was restarted
+              description: "`corral guest list --json` has the cause."
       - {eval_time: 29m, alertname: CorralNodeMissing}
       - {eval_time: 29m, alertname: CorralFencingWaits}
       - {eval_time: 29m, alertname: CorralWaits}
@@ -224,6 +235,11 @@ tests:
       - {series: 'corral_health_check{job="corral",instance="a",code="GUEST_HOST_UNFIT",severity="warning"}', values: 0x10 1x70}
       - {series: 'corral_health_check{job="corral",instance="a",code="GUEST_NOT_PROTECTED",severity="warning"}', values: 0x10 1x70}
       - {series: 'corral_health_check{job="corral",instance="a",code="GUEST_MEMORY_LOW",severity="warning"}', values: 0x10 1x70}
+      - {series: 'corral_health_check{job="corral",instance="a",code="GUEST_CANNOT_START",severity="warning"}', values: 0x10 1x70}
+      - {series: 'corral_health_check{job="corral",instance="a",code="GUEST_CANNOT_MIGRATE",severity="warning"}', values: 0x10 1x70}
+      - {series: 'corral_health_check{job="corral",instance="a",code="GUEST_MISPLACED",severity="warning"}', values: 0x10 1x70}
+      - {series: 'corral_health_check{job="corral",instance="a",code="GUEST_EDIT_KEPT",severity="warning"}', values: 0x10 1x70}
+      - {series: 'corral_health_check{job="corral",instance="a",code="NOTICE_FAILED",severity="warning"}', values: 0x10 1x70}
       - {series: 'corral_health_check{job="corral",instance="a",code="MTU_DIFFERS",severity="warning"}', values: 0x10 1x70}
       - {series: 'corral_health_check{job="corral",instance="a",code="CLOCK_DIFFERS",severity="warning"}', values: 0x10 1x70}
       - {series: 'corral_health_check{job="corral",instance="a",code="PORT_OUTSIDE_RANGE",severity="warning"}', values: 0x10 1x70}
@@ -597,6 +613,46 @@ tests:
           - exp_labels: {severity: ticket, cluster: home, code: GUEST_MEMORY_LOW}
             exp_annotations:
               summary: The guests of a host of cluster home would not fit on the others
+              description: *health
+      - {eval_time: 11m, alertname: CorralGuestCannotStart}
+      - eval_time: 75m
+        alertname: CorralGuestCannotStart
+        exp_alerts:
+          - exp_labels: {severity: ticket, cluster: home, code: GUEST_CANNOT_START}
+            exp_annotations:
+              summary: A host of cluster home could not start a protected guest
+              description: *health
+      - {eval_time: 11m, alertname: CorralGuestCannotMigrate}
+      - eval_time: 75m
+        alertname: CorralGuestCannotMigrate
+        exp_alerts:
+          - exp_labels: {severity: ticket, cluster: home, code: GUEST_CANNOT_MIGRATE}
+            exp_annotations:
+              summary: A protected guest of cluster home could not migrate
+              description: *health
+      - {eval_time: 11m, alertname: CorralGuestMisplaced}
+      - eval_time: 75m
+        alertname: CorralGuestMisplaced
+        exp_alerts:
+          - exp_labels: {severity: ticket, cluster: home, code: GUEST_MISPLACED}
+            exp_annotations:
+              summary: A protected guest of cluster home runs against its rule
+              description: *health
+      - {eval_time: 11m, alertname: CorralGuestEditKept}
+      - eval_time: 75m
+        alertname: CorralGuestEditKept
+        exp_alerts:
+          - exp_labels: {severity: ticket, cluster: home, code: GUEST_EDIT_KEPT}
+            exp_annotations:
+              summary: A change of a protected guest of cluster home is not in use
+              description: *health
+      - {eval_time: 11m, alertname: CorralNoticeFailed}
+      - eval_time: 75m
+        alertname: CorralNoticeFailed
+        exp_alerts:
+          - exp_labels: {severity: ticket, cluster: home, code: NOTICE_FAILED}
+            exp_annotations:
+              summary: The program for the notices of cluster home has failed
               description: *health
       - {eval_time: 11m, alertname: CorralMtuDiffers}
       - eval_time: 75m

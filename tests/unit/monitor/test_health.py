@@ -21,7 +21,7 @@ from corral.base.text import printable, shell_word
 from corral.base.time import SECOND
 from corral.cli.main import main
 from corral.corrald.hostmounts import RealHostMounts
-from corral.guests.records import NAME, Host
+from corral.guests.records import NAME, VERSION, Finding, Host
 from corral.guests.status import GuestStatus, HostStatus, pack
 from corral.ipc import answers
 from corral.ipc.answers import DiskWait, FenceSetup, FenceTable, LongLockWait, ParticipantState, StandingDeadlock
@@ -105,12 +105,13 @@ def with_datastore(*mounts, datastore=DATA, view=None, **facts):
     return on_2(view=view, condition={"datastores": (datastore,), "mounts": mounts, **facts})
 
 
-def with_guest(state="running", problem="", is_fresh=True, records="data", third=MOUNT, **fields):
+def with_guest(state="running", problem="", is_fresh=True, records="data", third=MOUNT, finding=None, **fields):
     """Nodes 1 and 2 have 4 GiB for guests, and node 2 has one."""
 
     def condition(node, *guests):
         host = Host(node, "boot", 1, 4 << 30, problem=problem * (node == 2), has_records=True)
-        host = replace(host, records=records if node == 2 else "data")
+        host = replace(host, records=records if node == 2 else "data", version=VERSION)
+        host = replace(host, findings=(finding,) if finding and node == 2 else ())
         return {"statuses": (KeptStatus(NAME, pack(HostStatus(host, 7, guests)), is_fresh or node == 1),)}
 
     guest = GuestStatus("it's <b>", state, 2, **fields)
@@ -223,6 +224,20 @@ FAULTS = [
         with_guest(third=replace(MOUNT, options="lost=kill")),
         3,
         "journalctl -e -u 'corral-guests@*'",
+    ),
+    ("GUEST_DOWN", with_guest(finding=Finding("paused", "no space", ("it's <b>",))), None, "corral guest list"),
+    ("GUEST_NOT_PROTECTED", with_guest(hosts=(2,)), 2, "corral guest list"),
+    ("GUEST_CANNOT_START", with_guest(finding=Finding("start", "its secret is missing", ("it's <b>",))), 2, ""),
+    ("GUEST_CANNOT_MIGRATE", with_guest(finding=Finding("send", "its medium is missing", ("it's <b>",))), 2, ""),
+    ("GUEST_CANNOT_MIGRATE", with_guest(finding=Finding("receive", "another CPU", ("it's <b>",))), 2, ""),
+    ("GUEST_CANNOT_MIGRATE", with_guest(finding=Finding("unreached", "Permission denied", node=1)), 2, ""),
+    ("GUEST_MISPLACED", with_guest(hosts=(1,)), 2, "corral guest migrate -- " + shell_word("it's <b>")),
+    ("GUEST_EDIT_KEPT", with_guest(finding=Finding("edit", "/var/lib/web.xml", ("web",))), 2, "rm /var/lib/web.xml"),
+    (
+        "NOTICE_FAILED",
+        on_2(condition={"statuses": (KeptStatus("corral:notices", b'{"sent":{"since":0},"error":"no mail"}', True),)}),
+        2,
+        "systemctl restart corral-notify",
     ),
     ("GUEST_MEMORY_LOW", with_guest(memory=5 << 30), 2, "corral guest list"),
     ("NOT_CHECKED", on_2(condition={"statuses": (KeptStatus("backup", b"", False),)}), 2, ""),

@@ -22,6 +22,9 @@ from corral.api.gfs import FileUse
 from corral.base.ids import MemberId
 from corral.base.time import SECOND
 from corral.cli.main import main
+from corral.guests.records import NAME as GUESTS
+from corral.guests.records import Host, Restart
+from corral.guests.status import GuestStatus, HostStatus, pack
 from corral.ipc.answers import (
     NO_ANSWER,
     NO_LINK,
@@ -33,11 +36,13 @@ from corral.ipc.answers import (
     ParticipantFigures,
     PendingVictim,
 )
-from corral.ipc.condition import MountState
+from corral.ipc.condition import KeptStatus, MountState
 from corral.ipc.disks import MountDisk
 from corral.monitor.health import unreachable, verdict_of
 from corral.monitor.metrics import serving
 from corral.monitor.metrics.families import LABELS_MAX, families
+from corral.monitor.metrics.images import add_guests
+from corral.monitor.metrics.samples import Families
 from corral.monitor.metrics.scrape import Scrape
 from corral.monitor.snapshot import NotKnown, Snapshot
 from tests.support.verdicts import MOUNT, snapshot_of, state_of
@@ -258,8 +263,19 @@ def expressions():
     return [*re.findall(r"^ +expr: (.*)$", RULES, flags=re.M), *(target["expr"] for target in targets)]
 
 
+RESTARTED = "corral_cluster_guest_restart_timestamp_seconds"
+
+
+def test_a_restarted_guest_has_the_time_of_its_last_restart():
+    restarts = Restart(100, 1, 2, "it has crashed"), Restart(200, 2, 1, "its host has failed")
+    guests = GuestStatus('it\'s "web"', "running", 1, restarts=restarts), GuestStatus("calm", "running", 1)
+    status = KeptStatus(GUESTS, pack(HostStatus(Host(1, "boot", 1), 7, guests)), True)
+    add_guests(found := Families(), snapshot_of({1: state_of(1, condition={"statuses": (status,)})}))
+    assert [each[:3] for family in found for each in family.samples] == [(RESTARTED, {"guest": guests[0].name}, 200)]
+
+
 def test_rules_and_dashboard_use_metrics_that_exist():
-    names = {name for name, _ in samples(answers())}
+    names = {name for name, _ in samples(answers())} | {RESTARTED}
     used = {name for expression in expressions() for name in re.findall(r"(?<![\w:])corral_\w+", expression)}
     assert len(used) > 20
     assert used <= names

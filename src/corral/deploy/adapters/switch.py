@@ -39,7 +39,7 @@ FOLLOW_SECONDS = 20
 COMMAND_SECONDS = 900
 RETURN_SECONDS = 90
 ATTEMPTS = 2  # A mount has failed to start after so many attempts, because a single one can fail by chance.
-SERVICES = ("corral-metrics", "corral-web")  # The installation of a package restarts these.
+SERVICES = ("corral-metrics", "corral-web", "corral-notify")  # The installation of a package restarts these.
 
 # This unit exists only during an upgrade. It does not depend on that of corrald, which a package may have left empty.
 GUARD = "corral-upgrade.service"

@@ -15,6 +15,7 @@ PIP: Final = "/opt/corral"  # the directory for corral without that package
 UNIT: Final = "etc/systemd/system/corrald.service"
 METRICS: Final = "etc/systemd/system/corral-metrics.service"
 WEB: Final = "etc/systemd/system/corral-web.service"
+NOTIFY: Final = "etc/systemd/system/corral-notify.service"
 GUESTS: Final = "etc/systemd/system/corral-guests@.service"
 SCRUB: Final = "etc/systemd/system/corral-scrub.service"
 SCRUB_TIMER: Final = "etc/systemd/system/corral-scrub.timer"
@@ -143,7 +144,7 @@ StateDirectoryMode=0700"""
 GUESTS_TEXT: Final = """\
 [Unit]
 Description=Restart of protected guests, with their records on the datastore %i
-# When the host shuts down, this unit stops before these, and shuts its guests down so that they start elsewhere.
+# When the host shuts down, this unit stops before these, and migrates its guests or shuts them down.
 After=corrald.service remote-fs.target libvirtd.service virtqemud.service libvirt-guests.service
 After=corral-datastores.service corral-datastores.target
 # Each QEMU stops after this target, but only if the target is active.
@@ -161,11 +162,30 @@ Restart=on-failure
 RestartSec=1
 RestartPreventExitStatus=2 3
 KillMode=mixed
-# A stop waits until the records of running guests are written. If it is cut short, the watchdog resets the host.
+# This must be longer than the option --evacuation. If a stop is cut short, the watchdog resets the host.
 TimeoutStopSec=15min
 OOMScoreAdjust=-900
 CPUWeight=1000
 MemorySwapMax=0
+
+[Install]
+WantedBy=multi-user.target
+"""
+
+NOTIFY_TEXT: Final = """\
+[Unit]
+Description=Notices about the health and the guests of corral
+After=corrald.service
+
+[Service]
+Type=exec
+# To run another program: systemctl edit corral-notify
+Environment=PROGRAM=/etc/corral/notify
+ExecStart={prefix}/bin/corral notify $PROGRAM
+Restart=on-failure
+RestartSec=5
+RestartPreventExitStatus=2 3
+Nice=10
 
 [Install]
 WantedBy=multi-user.target
@@ -264,6 +284,7 @@ def installed(prefix: str, node: int, recover_ns: int, provider: str) -> dict[st
         + part_of,
         METRICS: metrics(prefix),
         WEB: web(prefix),
+        NOTIFY: notify(prefix),
         GUESTS: guests(prefix),
         SCRUB: scrub(prefix),
         SCRUB_TIMER: SCRUB_TIMER_TEXT,
@@ -289,6 +310,10 @@ def packaged() -> str:
 def metrics(prefix: str = PACKAGE) -> str:
     description = "Prometheus metrics of corral"
     return SERVED_TEXT.format(description=description, command="metrics", port=9750, prefix=prefix, more="")
+
+
+def notify(prefix: str = PACKAGE) -> str:
+    return NOTIFY_TEXT.format(prefix=prefix)
 
 
 def guests(prefix: str = PACKAGE) -> str:

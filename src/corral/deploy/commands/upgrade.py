@@ -117,7 +117,7 @@ fi
 # After an installation by pip, these services still have the former code.
 RENEW: Final = r"""
 if [ "$prefix" != "$packaged" ] && [ -d /run/systemd/system ]; then
-    for unit in corral-metrics corral-web; do systemctl --no-block try-restart $unit || true; done
+    for unit in corral-metrics corral-web corral-notify; do systemctl --no-block try-restart $unit || true; done
 fi
 """
 

@@ -59,8 +59,9 @@ if [ -d /run/systemd/system ] && systemctl cat corrald >/dev/null 2>&1; then sys
 # /etc/corral goes last, because its files show that this step is still to be done.
 SET_ASIDE: Final = r"""
 [ ! -d /run/systemd/system ] || systemctl disable --quiet --now corral-metrics corral-web 2>/dev/null || true
-[ ! -d /run/systemd/system ] || systemctl stop 'corral-guests@*' 'corral-datastores.*'
+[ ! -d /run/systemd/system ] || systemctl stop 'corral-guests@*' 'corral-datastores.*' 'corral-notify.*'
 rm -f /etc/systemd/system/multi-user.target.wants/corral-guests@*.service /etc/libvirt/hooks/qemu.d/corral
+rm -f /etc/systemd/system/multi-user.target.wants/corral-notify.service
 rm -f /etc/systemd/system/multi-user.target.wants/corral-datastores.service /etc/systemd/system/corral-datastores.target
 sed -nE 's/^(#corral-stopped: )?[^# ]\S*\s+(\S+)\s.*x-corral\.datastore=.*/\2/p' /etc/fstab | xargs -r chattr -i || true
 [ ! -e /etc/fstab ] || sed -i --follow-symlinks -E \

@@ -18,7 +18,7 @@ from corral.ipc.answers import FencingState, NetworkLink, ParticipantFigures
 from corral.ipc.votes import VoteState
 from corral.monitor.metrics.cluster import add_cluster, labels_of
 from corral.monitor.metrics.health import health_families
-from corral.monitor.metrics.images import add_datastores, add_images
+from corral.monitor.metrics.images import add_datastores, add_guests, add_images
 from corral.monitor.metrics.samples import Families
 from corral.monitor.metrics.scrape import Scrape
 from corral.monitor.snapshot import Snapshot
@@ -55,6 +55,7 @@ def families(scrape: Scrape, seconds: float) -> Iterable[Metric]:
         _fencing(found, snapshot.here.fencing)
         add_cluster(found, snapshot, scrape.files or {})
         add_datastores(found, snapshot, scrape.inventories)
+        add_guests(found, snapshot)
     add_images(found, scrape.images or ())
     _statistics(found, scrape.statistics)
     left_out = {"lockspace": 0 if scrape.figures is None else _participants(found, scrape.figures)}

@@ -1,4 +1,5 @@
-"""Makes the metrics of datastores, and of the images that are open on the scraped node (docs/reference/metrics.md)."""
+"""Makes the metrics of datastores, of protected guests, and of the images that are open on the scraped node
+(docs/reference/metrics.md)."""
 
 from collections.abc import Iterable, Mapping
 from typing import Final
@@ -7,6 +8,7 @@ from corral.api.images import Inventory
 from corral.base.text import shortened
 from corral.ipc.answers import MountUses
 from corral.monitor.datastores import datastores_in
+from corral.monitor.guests import guests_in
 from corral.monitor.metrics.cluster import MOUNTS_MAX, PATH_MAX
 from corral.monitor.metrics.samples import Families
 from corral.monitor.snapshot import Snapshot
@@ -29,6 +31,13 @@ def add_images(found: Families, mounts: Iterable[MountUses]) -> None:
         found.counter("corral_image_written_bytes", "Data that was written to that image.", use.write_bytes, **labels)
         text = "The time that the mount has needed for the reads and writes of that image."
         found.histogram("corral_image_latency_seconds", text, use.latencies, use.latency_ns, **labels)
+
+
+def add_guests(found: Families, snapshot: Snapshot) -> None:
+    last = [(guest.restarts[-1].at, guest.name) for guest in guests_in(snapshot).guests if guest.restarts]
+    for at, name in sorted(last)[-IMAGES_MAX:]:
+        text = "The time of the last restart of a protected guest after a failure."
+        found.gauge("corral_cluster_guest_restart_timestamp_seconds", text, at, guest=name)
 
 
 def add_datastores(found: Families, snapshot: Snapshot, inventories: Mapping[str, Inventory]) -> None:

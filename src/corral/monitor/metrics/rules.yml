@@ -57,6 +57,13 @@ groups:
           summary: "A node of cluster {{ $labels.cluster }} was fenced"
           description: "`corral fence status` names it."
 
+      - alert: CorralGuestRestarted
+        expr: time() - max by (cluster, guest) (corral_cluster_guest_restart_timestamp_seconds * on (job, instance) group_left (cluster) corral_node_info) < 900
+        labels: {severity: ticket}
+        annotations:
+          summary: "The guest {{ $labels.guest }} of cluster {{ $labels.cluster }} was restarted"
+          description: "`corral guest list --json` has the cause."
+
       - alert: CorralWaits
         expr: corral_waiting == 1
         for: 5m
@@ -457,6 +464,46 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: The guests of a host of cluster {{ $labels.cluster }} would not fit on the others
+          description: "`corral health` on any member has the cause and the next step."
+
+      - alert: CorralGuestCannotStart
+        expr: cluster:corral_health_check:max{code="GUEST_CANNOT_START"} > 0
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: A host of cluster {{ $labels.cluster }} could not start a protected guest
+          description: "`corral health` on any member has the cause and the next step."
+
+      - alert: CorralGuestCannotMigrate
+        expr: cluster:corral_health_check:max{code="GUEST_CANNOT_MIGRATE"} > 0
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: A protected guest of cluster {{ $labels.cluster }} could not migrate
+          description: "`corral health` on any member has the cause and the next step."
+
+      - alert: CorralGuestMisplaced
+        expr: cluster:corral_health_check:max{code="GUEST_MISPLACED"} > 0
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: A protected guest of cluster {{ $labels.cluster }} runs against its rule
+          description: "`corral health` on any member has the cause and the next step."
+
+      - alert: CorralGuestEditKept
+        expr: cluster:corral_health_check:max{code="GUEST_EDIT_KEPT"} > 0
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: A change of a protected guest of cluster {{ $labels.cluster }} is not in use
+          description: "`corral health` on any member has the cause and the next step."
+
+      - alert: CorralNoticeFailed
+        expr: cluster:corral_health_check:max{code="NOTICE_FAILED"} > 0
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: The program for the notices of cluster {{ $labels.cluster }} has failed
           description: "`corral health` on any member has the cause and the next step."
 
       - alert: CorralMtuDiffers

@@ -1,0 +1,120 @@
+"""The notices of three nodes that share their statuses, with real programs."""
+
+import asyncio
+import json
+import time
+from types import SimpleNamespace
+
+import pytest
+
+from corral.api.host import ProgramStatus
+from corral.guests.records import NAME, Host, Restart
+from corral.guests.status import GuestStatus, HostStatus, pack
+from corral.ipc.condition import KeptStatus
+from corral.monitor import notices, notifying
+from corral.monitor.notifying import Notifying
+from tests.support.verdicts import snapshot_of, state_of
+
+HOSTILE = "it's <b>\"$(reboot)`x`"
+
+
+class Cluster:
+    """Each node is its own id to the functions that ask corrald."""
+
+    def __init__(self, patch, mailbox):
+        self.statuses, self.snapshot, self.mailbox = {}, snapshot_of(), mailbox
+        self.nodes = {node: Notifying(node, ["tee", "--append", str(mailbox)]) for node in (1, 2, 3)}
+        mailbox.touch()
+
+        async def set_status(node, name, data, valid):
+            self.statuses[node] = ProgramStatus(data, is_fresh=True)
+
+        patch.setattr(notifying, "set_status", set_status)
+        patch.setattr(notifying, "statuses", lambda *_: asyncio.sleep(0, dict(self.statuses)))
+        patch.setattr(notifying, "take_snapshot", lambda _: asyncio.sleep(0, self.snapshot))
+        patch.setattr(
+            notifying, "MEMBERSHIP", SimpleNamespace(ask=lambda node: asyncio.sleep(0, SimpleNamespace(node=node)))
+        )
+
+    def looks(self, count=4):
+        """Returns the notices that these rounds have caused."""
+        self.mailbox.write_text("")
+        for _ in range(count):
+            for each in self.nodes.values():
+                asyncio.run(each.look())
+        return [json.loads(line) for line in self.mailbox.read_text().splitlines()]
+
+    def errors(self):
+        return {node: each.error for node, each in notices.notifiers(self.statuses).items() if each.error}
+
+
+@pytest.fixture
+def cluster(monkeypatch, tmp_path):
+    return Cluster(monkeypatch, tmp_path / "mailbox")
+
+
+def with_wrong_clock(node):
+    return snapshot_of({node: state_of(node, condition={"now": 1})})
+
+
+def with_restarts(*times, state="running"):
+    guests = [
+        GuestStatus(f"{HOSTILE}{n}", state, 2, restarts=(Restart(at, 1, 2, "it failed"),)) for n, at in enumerate(times)
+    ]
+
+    def state_with(node):
+        status = pack(HostStatus(Host(node, "boot", 1, has_records=True), 7, tuple(guests)))
+        return state_of(node, condition={"statuses": (KeptStatus(NAME, status, True),)})
+
+    return snapshot_of({node: state_with(node) for node in (1, 2)})
+
+
+def test_each_lasting_change_of_the_verdict_is_sent_once(cluster):
+    assert cluster.looks() == []
+    cluster.snapshot = with_wrong_clock(2)
+    assert cluster.looks(1) == []
+    cluster.snapshot = snapshot_of()
+    assert cluster.looks() == []
+    cluster.snapshot = with_wrong_clock(2)
+    (notice,) = cluster.looks()
+    assert (notice["event"], notice["cluster"], notice["previous"], notice["status"]) == (
+        "health",
+        "home",
+        "ok",
+        "warning",
+    )
+    assert notice["summary"].startswith("HEALTH_WARNING: CLOCK_DIFFERS")
+    assert notice["checks"][0]["next_step"] in notice["text"]
+    del cluster.nodes[1], cluster.statuses[1]
+    assert cluster.looks() == []
+    cluster.snapshot = with_wrong_clock(3)
+    assert [each["checks"][0]["node"] for each in cluster.looks()] == [3]
+    cluster.snapshot = snapshot_of()
+    assert [each["status"] for each in cluster.looks()] == ["ok"]
+
+
+def test_restarts_are_sent_together_when_the_guests_run_and_their_names_stay_text(cluster):
+    now = int(time.time())
+    cluster.snapshot = with_restarts(now, now, now - 86400, state="starting")
+    assert cluster.looks() == []
+    cluster.snapshot = with_restarts(now, now, now - 86400)
+    (notice,) = cluster.looks()
+    assert [each["guest"] for each in notice["restarts"]] == [f"{HOSTILE}0", f"{HOSTILE}1"]
+    assert notice["summary"] == "2 guests were restarted"
+    for cluster.snapshot in (snapshot_of(), with_restarts(now, now)):
+        assert cluster.looks() == []
+
+
+@pytest.mark.parametrize(
+    ("program", "error"),
+    [
+        (["sh", "-c", "echo first >&2; echo no mail >&2; exit 3"], "sh has ended with status 3: no mail"),
+        (["sh", "-c", "sleep 60 & wait"], "sh has not ended within 1 s, and is killed"),
+        (["/missing"], "/missing cannot be run: No such file or directory"),
+    ],
+)
+def test_another_node_sends_the_notice_of_a_program_that_fails(cluster, monkeypatch, program, error):
+    monkeypatch.setattr(notifying, "PROGRAM_S", 1)
+    cluster.nodes[1], cluster.snapshot = Notifying(1, program), with_wrong_clock(2)
+    assert len(cluster.looks(5)) == 1
+    assert cluster.errors() == {1: error}
