@@ -121,10 +121,10 @@ def _mappings(pid: int, devices: Collection[int]) -> Iterator[Use]:
 # --- the users of a mount --------------------------------------------------------------------------------------------
 
 
-def users_of(mountpoint: str) -> dict[int, str]:
+def users_of(mountpoint: str, ignored: Collection[str] = ()) -> dict[int, str]:
     """Returns the names of all users that would make an unmount at this absolute path fail, or would keep its
     filesystem alive. The key is the pid, or a negative number for a user that is no process. The result leaves out
-    umount(8) and the processes of mounts."""
+    umount(8), the processes of mounts, and the bind mounts on the paths `ignored`."""
     table = attachments()
     own = next((each for each in reversed(table) if each.entry.path == mountpoint), None)
     if own is None:
@@ -135,6 +135,8 @@ def users_of(mountpoint: str) -> dict[int, str]:
     others = [f"the loop device {loop.name} of {loop.inside}" for loop in loop_devices(device)]
     others += ["the NFS server"] * any(nfs_files(device))
     for pid, mount in _remaining(own, {0: table} | other_namespaces()):
+        if mount.path in ignored:
+            continue
         if pid:
             users.setdefault(pid, f"the mount namespace of {_name(pid)}")
         else:

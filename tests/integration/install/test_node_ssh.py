@@ -87,10 +87,12 @@ def test_a_machine_is_added_maintained_replaced_and_removed(here, device, tmp_pa
     assert "gets only what it lacks" in corral(init)
     assert nodes() == [(1, "beta"), (2, "delta")]
 
+    here.run("beta", "mkdir /srv/bound; echo /srv/shared /srv/bound none bind 0 0 >> /etc/fstab; mount /srv/bound")
     from_page("maintenance.md", "node standby beta --dir home")
-    assert here.run("beta", "ls /srv/shared") == ""
+    assert here.run("beta", "ls /srv/shared; ls /srv/bound") == ""
     from_page("maintenance.md", "node resume beta --dir home")
-    assert here.run("beta", "cat /srv/shared/greeting") == "hello\n"
+    assert here.run("beta", "cat /srv/shared/greeting /srv/bound/greeting") == "hello\nhello\n"
+    here.run("beta", "umount /srv/bound; sed -i /bound/d /etc/fstab")
     assert "is in service" in here.run("delta", "corral node standby delta && corral node resume delta")
 
     corral("node replace delta --ssh epsilon=delta")

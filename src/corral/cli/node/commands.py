@@ -187,11 +187,14 @@ def restart(reached: Reached, as_json: bool, node: str | None, force: bool, ssh:
 @node.command()
 @node_argument
 @only_option
+@click.option("--no-return", is_flag=True, help="Leave the protected guests on the hosts where they are.")
 @ssh_option
 @json_option
 @reach_options
-def resume(reached: Reached, as_json: bool, node: str, only: str | None, ssh: str | None) -> None:
-    """End the maintenance of a node, which mounts again. A paused node of `corral up` gets SIGCONT instead."""
+def resume(reached: Reached, as_json: bool, node: str, *, only: str | None, no_return: bool, ssh: str | None) -> None:
+    """End the maintenance of a node, which mounts again. A paused node of `corral up` gets SIGCONT instead.
+
+    The protected guests that have left it for a standby or a reboot migrate back."""
     if reached.local is None and only is not None:
         raise click.UsageError("--only is for a paused process of `corral up`")
     if reached.local is not None:
@@ -202,4 +205,4 @@ def resume(reached: Reached, as_json: bool, node: str, only: str | None, ssh: st
             _print(as_json)
             return
     with reached.nodes(node, ssh) as cluster:
-        _print(as_json, cluster.resume(node))
+        _print(as_json, cluster.resume(node, with_guests=not no_return))

@@ -31,6 +31,7 @@ from corral.deploy.steps.requests import (
     MigrateOneGuest,
     Remount,
     Restart,
+    ReturnGuest,
     Unmount,
     Work,
 )
@@ -49,6 +50,7 @@ from corral.monitor.guests import guests_in
 from corral.monitor.snapshot import Snapshot
 
 MEMBERS_LOST_MAX: Final = 3
+SERVICE_SECONDS: Final = 60.0  # The service of protected guests is ready within this time after the mount.
 
 P = ParamSpec("P")
 
@@ -190,7 +192,7 @@ class Nodes:
         return f"node {label} is on standby: it has no mounts until `corral node resume {text}`"
 
     @_continued
-    def resume(self, text: str) -> str:
+    def resume(self, text: str, *, with_guests: bool = True) -> str:
         config = self._begin()
         node = find_node(config, text)
         label = label_of(config, node)
@@ -203,6 +205,7 @@ class Nodes:
             return f"node {label} is not on standby any more; it is no member now, and mounts when it starts"
         self._wait_known(node)
         self._perform(host, label, Remount())
+        self._return_guests(host, node, label, stays=not with_guests)
         return f"node {label} is in service"
 
     def restart(self, text: str, *, force: bool = False) -> str:
@@ -475,6 +478,31 @@ class Nodes:
             if not force:
                 raise
             self._tell(f"node {label}: {error}")
+
+    def _return_guests(self, host: Host, node: NodeId, label: str, *, stays: bool) -> None:
+        """Brings back the protected guests that have left a node for its maintenance, and names those that cannot."""
+
+        def is_unready() -> Wait | None:
+            status = guests_in(self._snapshot()).hosts.get(node)
+            cause = "it does not report" if status is None else status.host.problem
+            is_ready = status is not None and status.host.takes_guests
+            return (
+                None if is_ready else (node, f"the service corral-guests of node {label}" + f" ({cause})" * bool(cause))
+            )
+
+        away = (each for each in guests_in(self._snapshot()).guests if each.returns_to == node != each.node)
+        names = [each.name for each in sorted(away, key=lambda guest: -guest.priority)]
+        try:
+            if names and not stays:
+                wait_until(is_unready, self._tell, SERVICE_SECONDS)
+        except ClusterError as error:
+            self._tell(f"these guests cannot return: {', '.join(names)}", *lines_of(error))
+            return
+        for name in names:
+            try:
+                self._perform(host, label, ReturnGuest(name, stays))
+            except ClusterError as error:
+                self._tell(f"node {label}: a guest cannot return, and the same command tries again: {error}")
 
     def _perform(self, host: Host, label: str, step: Work) -> None:
         for line in host.perform(step).lines:

@@ -9,7 +9,7 @@ import shlex
 import time
 from collections.abc import Callable, Collection, Iterable
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
+from pathlib import Path, PurePath
 from typing import Final
 
 import msgspec
@@ -29,7 +29,7 @@ from corral.deploy.shares import Share, is_usable
 from corral.deploy.steps import restarting
 from corral.deploy.waiting import is_late, steady, steady_snapshot
 from corral.fuse.ioctl import journals
-from corral.fuse.mounttable import mounted_at
+from corral.fuse.mounttable import absolute, mounted_at
 from corral.fuse.users import named, users_of
 from corral.ipc.answers import NODE_STATE, SERVICE_GROUPS, SETTINGS
 from corral.ipc.condition import MountCondition, MountState
@@ -97,17 +97,22 @@ def users(socket: str, filesystem: str = "") -> list[str]:
         elif is_kept and filesystem and mount.state is MountState.DETACHED:
             found.append(f"{mount.mountpoint} was unmounted, but process {mount.pid} still serves its open files")
         elif is_kept:
-            programs = {pid: name for pid, name in users_of(mount.mountpoint).items() if pid != os.getpid()}
+            binds = () if filesystem else _bind_mounts(mount.mountpoint)  # `unmount` ends these too.
+            programs = {pid: name for pid, name in users_of(mount.mountpoint, binds).items() if pid != os.getpid()}
             found += [f"{mount.mountpoint} is in use by {named(programs)}"] if programs else []
     return found
 
 
-async def drain(socket: str) -> list[str]:
-    """Migrates one protected guest to another host. It returns no line if none is left."""
-    from corral.guests import operations  # Only a host with guests needs it.
+def _bind_mounts(mountpoint: str) -> list[str]:
+    """Returns the places on which /etc/fstab binds a directory of this mount, such as that for the state of TPMs."""
+    lines = filter(None, map(fstab.entry_of, fstab.read().split("\n")))
+    bound = (each for each in lines if "bind" in each.options and "noauto" not in each.options)
+    return [absolute(each.mountpoint) for each in bound if PurePath(each.device).is_relative_to(mountpoint)]
 
-    async with operations.connected(socket, lambda _: None) as guests:
-        return await guests.drain()
+
+def _run_for_each(command: str, places: Iterable[str]) -> None:
+    for place in places:
+        Here().run(f"{command} {shlex.quote(place)}", seconds=MOUNT_SECONDS)
 
 
 def unmount(socket: str, *, force: bool) -> list[str]:
@@ -124,6 +129,7 @@ def unmount(socket: str, *, force: bool) -> list[str]:
     errors = []
     for mount in own:
         try:
+            _run_for_each("umount --lazy", filter(mounted_at, _bind_mounts(mount.mountpoint)))
             if mounted_at(mount.mountpoint) is not None:
                 unmount_and_wait(Path(mount.mountpoint), said.append, force=force)
         except ClusterError as error:
@@ -153,6 +159,8 @@ def remount(socket: str, mount: Callable[[Share], None], skip: Collection[str] =
     wanted = [*(each for each in noted if each.mountpoint in listed or not each.in_fstab), *lines]
     missing = {each.mountpoint: each for each in wanted if each.mountpoint not in served and each.device not in skip}
     refuse(mount_all(mount, missing.values()))
+    binds = (place for each in (*served, *missing) for place in _bind_mounts(each))
+    _run_for_each("mount", (place for place in binds if mounted_at(place) is None))
     note_of(socket).unlink(missing_ok=True)
     return [f"{mountpoint} is mounted" for mountpoint in missing]
 

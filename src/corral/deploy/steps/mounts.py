@@ -25,7 +25,7 @@ from corral.deploy.adapters.platforms import Platform
 from corral.deploy.adapters.shell import Failed, Here
 from corral.deploy.disks.judgement import judge
 from corral.deploy.shares import Share, is_usable
-from corral.deploy.steps import boot, lun, member
+from corral.deploy.steps import boot, lun, member, protection
 from corral.fuse.ioctl import growing
 from corral.fuse.mounttable import mounted_at
 from corral.ipc.answers import MEMBERSHIP
@@ -63,7 +63,9 @@ def follow(socket: str, only: DatastoreConfig | None = None) -> list[str]:
     refuse(errors)
     has_changed = platform.libvirt and platform.libvirt.changes_owners and any(each.guests for each in wanted)
     of_guests = platforms.warnings({"this host": platform}) if has_changed else ()
-    return [*of_guests, *boot.warnings(wanted)]
+    has_libvirt = platform.libvirt and any(each.guests for each in wanted) and not config.node(node).standby
+    of_service = protection.set_up(socket, config, node, is_asked=only is not None) if has_libvirt else ()
+    return [*of_guests, *boot.warnings(wanted), *of_service]
 
 
 def _follow_lines(socket: str, node: NodeId) -> dict[str, str]:

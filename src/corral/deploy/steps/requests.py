@@ -19,7 +19,7 @@ from corral.deploy.disks import reservations
 from corral.deploy.disks.reservations import Action, Report
 from corral.deploy.disks.samples import Sample, Text
 from corral.deploy.shares import Share
-from corral.deploy.steps import inspection, lun, member, mounts, takeover
+from corral.deploy.steps import inspection, lun, member, mounts, protection, takeover
 from corral.deploy.steps.inspection import Inspection
 from corral.deploy.steps.takeover import TakenOver
 
@@ -110,7 +110,15 @@ class ListUsers(Work, frozen=True, tag="users"):
 
 class MigrateOneGuest(Work, frozen=True, tag="drain"):
     def work(self, place: Place) -> list[str]:
-        return asyncio.run(member.drain(place.socket))
+        return protection.operate(place.socket, lambda guests: guests.drain())
+
+
+class ReturnGuest(Work, frozen=True, tag="return"):
+    guest: Text
+    stays: bool = False
+
+    def work(self, place: Place) -> list[str]:
+        return protection.operate(place.socket, lambda it: (it.let_stay if self.stays else it.bring_back)(self.guest))
 
 
 class Unmount(Work, frozen=True, tag="unmount"):
@@ -311,6 +319,6 @@ class Trial(Work, frozen=True, tag="trial"):
 
 AnyStep = (
     MountsDatastores | AddJournals | ListUnits | ListUsers | MigrateOneGuest | Unmount | Remount | Leave | Restart
-    | Inspect | Read | TryReservations | Mark | Format | Own | Disown
+    | ReturnGuest | Inspect | Read | TryReservations | Mark | Format | Own | Disown
     | Follow | Rescan | Grow | Drop | Publish | Withdraw | TakeOver | Release | Seize | Check | Trial
 )  # fmt: skip
