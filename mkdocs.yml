@@ -75,6 +75,7 @@ nav:
   - Workloads:
       - docs/workloads/libvirt.md
       - docs/workloads/high-availability.md
+      - docs/workloads/migration.md
       - docs/workloads/proxmox.md
       - docs/workloads/file-servers.md
       - docs/workloads/containers.md
@@ -90,6 +91,7 @@ nav:
   - Operate:
       - docs/operate/status-and-logs.md
       - docs/operate/monitoring.md
+      - docs/operate/notices.md
       - docs/operate/start-and-stop.md
       - docs/operate/maintenance.md
       - docs/operate/add-node.md

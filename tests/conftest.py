@@ -26,6 +26,7 @@ SKIPS = Path(__file__).parent / "ci-skips.txt"
 
 # One process runs a whole file of tests with real nodes, so the longest files begin first.
 LONGEST = [
+    "tests/integration/cluster/test_protected_guests.py",
     "tests/year/test_year.py",
     *(f"tests/released/test_{name}.py" for name in ("upgrade", "upgrade_under_load", "stored")),
     "tests/integration/install/test_upgrades.py",

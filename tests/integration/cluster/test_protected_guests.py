@@ -2,6 +2,7 @@
 
 import json
 import os
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -16,6 +17,7 @@ from corral.localcluster.demo.vm import parts
 from tests.integration.browser import DRIVER
 from tests.integration.fuse_support import needs_fuse
 from tests.integration.interrupted import MARK, what_is_left
+from tests.integration.patchday import FIRMWARE
 
 pytestmark = [*needs_fuse, pytest.mark.slow, pytest.mark.root, pytest.mark.netns, pytest.mark.timeout(1200)]
 
@@ -41,14 +43,21 @@ def test_the_demo_brings_its_guests_back(home):
     assert rows["addresses"].startswith("none was seen twice")
 
 
-@pytest.mark.skipif(not DRIVER, reason="needs chromium-driver")
-def test_commands_and_faults(home):
+def play(program, home):
     """All processes end with the first one of their namespace."""
     contained = ["unshare", "--pid", "--kill-child", "--mount-proc"]
-    done = subprocess.run(
-        [*contained, sys.executable, "-m", "tests.integration.protected", home], capture_output=True, text=True
-    )
+    done = subprocess.run([*contained, sys.executable, "-m", program, home], capture_output=True, text=True)
     logs = "".join(
         f"\n{log.name}:\n{log.read_text(errors='replace')[-3000:]}" for log in sorted(home.glob("host*.log"))
     )
     assert "all steps have passed" in done.stdout, done.stdout + done.stderr + logs
+
+
+@pytest.mark.skipif(not DRIVER, reason="needs chromium-driver")
+def test_commands_and_faults(home):
+    play("tests.integration.protected", home)
+
+
+@pytest.mark.skipif(not (shutil.which("swtpm_setup") and FIRMWARE.exists()), reason="needs swtpm-tools and ovmf")
+def test_a_patch_day(home):
+    play("tests.integration.patchday", home)
