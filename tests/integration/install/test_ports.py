@@ -23,6 +23,7 @@ pytestmark = [
 NAMES = {1: "member", 2: "new"}
 NODES = tuple(NodeConfig(n, f"10.0.0.{n}:7400", name, links=(f"[fd00:1::{n}]",)) for n, name in NAMES.items())
 CONFIG = replace(parse(TEXT, "cluster.toml"), nodes=NODES, ports=16)
+NAMED = replace(CONFIG, nodes=(NODES[0], NodeConfig(2, "new.test:7400", "new")))
 # These are the rules of docs/install/firewall.md.
 RULES = "ct state established accept; tcp dport 7400-7416 accept; udp dport 7400 accept; meta l4proto {tcp, udp} drop"
 
@@ -38,6 +39,13 @@ class Inside:
 
     def run(self, script, *, given=None, seconds):
         return output_of(self.name, [*self.enter, "sh", "-c", script], given, seconds)
+
+    def with_hosts(self, file, text):
+        """Its scripts see this text as /etc/hosts."""
+        file.write_text(text)
+        script = 'mount --bind "$0" /etc/hosts && exec "$@"'
+        self.enter = [*self.enter, "unshare", "--mount", "sh", "-c", script, str(file)]
+        return self
 
 
 @pytest.fixture
@@ -93,3 +101,9 @@ def test_init_finds_a_closed_port_on_the_second_link(network):
 def test_a_firewall_needs_no_state_for_datagrams(network):
     shells = {node: Inside(network, node, "udp dport != 7400 drop") for node in NAMES}
     assert firewall.closed_among_new_nodes(CONFIG, shells) == []
+
+
+def test_a_new_node_may_know_its_own_name_as_a_loopback_address(network, tmp_path):
+    member = Inside(network, 1, "counter").with_hosts(tmp_path / "1", "10.0.0.2 new.test\n")
+    new = Inside(network, 2, "counter").with_hosts(tmp_path / "2", "127.0.1.1 new.test\n")
+    assert firewall.closed_at_new_node(member, NAMED, 1, 2, new) == []

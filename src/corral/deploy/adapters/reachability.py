@@ -46,6 +46,9 @@ class Port(NamedTuple):
     @contextmanager
     def bound(self) -> Iterator[socket.socket]:
         own, place = self._open()
+        # Debian gives the name of a machine a loopback address there. corrald then listens on all addresses too.
+        if _is_loopback(place[0]) and self.host not in (place[0], "localhost"):
+            place = ("", *place[1:])
         with own:
             own.setblocking(False)
             own.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, self.protocol == "TCP")
@@ -61,10 +64,14 @@ class Port(NamedTuple):
             own.settimeout(ATTEMPT_SECONDS)
             with suppress(OSError):  # Like corrald, it lets the kernel choose if that address is of no use.
                 source = str(socket.getaddrinfo(self.source, 0, own.family)[0][4][0])
-                if not source.startswith("127.") and source != "::1":
+                if not _is_loopback(source):
                     own.bind((source, 0))
             own.connect(place)
             yield own
+
+
+def _is_loopback(address: str) -> bool:
+    return address.startswith("127.") or address == "::1"
 
 
 def why_taken(port: Port) -> str:
