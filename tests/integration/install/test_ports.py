@@ -107,3 +107,16 @@ def test_a_new_node_may_know_its_own_name_as_a_loopback_address(network, tmp_pat
     member = Inside(network, 1, "counter").with_hosts(tmp_path / "1", "10.0.0.2 new.test\n")
     new = Inside(network, 2, "counter").with_hosts(tmp_path / "2", "127.0.1.1 new.test\n")
     assert firewall.closed_at_new_node(member, NAMED, 1, 2, new) == []
+
+
+@pytest.mark.parametrize("address", ["10.0.0.2", "fd00:1::2"])
+def test_a_running_node_is_found_at_any_address_of_its_name(network, tmp_path, address):
+    survivor = Inside(network, 1, "counter").with_hosts(tmp_path / "1", "10.0.0.2 new.test\nfd00:1::2 new.test\n")
+    family = "AF_INET6" if ":" in address else "AF_INET"
+    corrald = f"from socket import *; s = create_server(('{address}', 7400), family={family}); input('\\n')"
+    command = [*network.enter(2), sys.executable, "-c", corrald]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        process.stdout.readline()
+        found = firewall.accepting(survivor, NAMED.nodes[1:])
+        process.communicate(b"\n")
+    assert found == [NAMED.node(2)]

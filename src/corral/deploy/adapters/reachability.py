@@ -43,6 +43,13 @@ class Port(NamedTuple):
         family, *_, place = socket.getaddrinfo(self.host, self.number, type=kind)[0]
         return socket.socket(family, kind), place
 
+    def at_each_address(self) -> "list[Port]":
+        """A name may have several addresses, and corrald tries them all."""
+        with suppress(OSError):
+            if len(found := socket.getaddrinfo(self.host, self.number, type=socket.SOCK_STREAM)) > 1:
+                return [self._replace(host=str(each[4][0])) for each in found]
+        return [self]
+
     @contextmanager
     def bound(self) -> Iterator[socket.socket]:
         own, place = self._open()
@@ -131,8 +138,8 @@ def meet(ports: Sequence[Port], seconds: float, own: Sequence[Port] = (), caller
 
     def reason(port: Port) -> str:
         question, known = QUESTION + os.urandom(8), ""
-        while cause := _attempt(port, question):
-            known = known if cause == UNTESTED else cause
+        while all(causes := [_attempt(each, question) for each in port.at_each_address()]):
+            known = next((cause for cause in causes if cause != UNTESTED), known)
             if time.monotonic() >= deadline:
                 return known
             time.sleep(LOOK_SECONDS)
@@ -140,7 +147,7 @@ def meet(ports: Sequence[Port], seconds: float, own: Sequence[Port] = (), caller
 
     with listening(own, callers) as ended, ThreadPoolExecutor(len(ports) or 1) as threads:
         reasons = list(threads.map(reason, ports))
-        for port in (each for each in ports if each.protocol == "UDP"):
+        for port in (each for given in ports if given.protocol == "UDP" for each in given.at_each_address()):
             with suppress(OSError), port.connected() as connection:
                 connection.send(end)
         ended.wait(deadline - time.monotonic())
