@@ -2,8 +2,9 @@
 
     python -m tests.integration.patchday DIRECTORY [STEP...]
 
-The guest `win` has UEFI, a TPM, a CD and a backing file. The guest `db` has disks on two datastores, a snapshot and two
-checkpoints. The guest `off` is stopped, and has a snapshot. None has an operating system.
+The guest `win` has UEFI, a TPM, a CD and a backing file. The guest `db` has the CPU of its host, disks on two
+datastores, a snapshot and two checkpoints. The guest `off` is stopped, and has a snapshot. None has an operating
+system.
 """
 
 import json
@@ -48,7 +49,10 @@ def prepare(hosts):
     (data / "win/disk").rename(data / "template")
     hosts.run("qemu-img", "create", "-f", "qcow2", "-b", "../template", "-F", "qcow2", str(data / "win/disk"))
     hosts.run("qemu-img", "create", "-f", "qcow2", str(data.with_name("mnt-more") / "logs"), "8M")
-    define(hosts, 2, "db", "db", DB)
+    xml = define(hosts, 2, "db", "db", DB)
+    hosts.virsh(2, "undefine", "db")
+    xml.write_text(xml.read_text().replace("<devices>", "<cpu mode='maximum'/><devices>"))
+    hosts.virsh(2, "define", str(xml))
     define(hosts, 1, "off", "off")
     for name in RUNNING:
         hosts.virsh(HOMES[name], "start", name)
@@ -105,13 +109,21 @@ def states_of(pid):
     return {path.read_text().rpartition(")")[2].split()[0] for path in Path(f"/proc/{pid}/task").glob("*/stat")}
 
 
+def ticks_of(pid):
+    """Returns the time for which a process has run its own code. A halted thread may still wait for the datastore."""
+    return int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[11])
+
+
 def all_hosts_lose_network_and_lun(hosts):
     """GUEST-7"""
     pids, began = [qemu_of(hosts, HOMES[name], name) for name in RUNNING], time.monotonic()
     for node in NODES:
         hosts.isolate(node)
-    until("the halt", lambda: all(states_of(pid) == {"T"} for pid in pids), 60)
+    until("the halt", lambda: all("T" in states_of(pid) for pid in pids), 60)
+    used = [*map(ticks_of, pids)]
     time.sleep(began + OUTAGE_SECONDS - time.monotonic())
+    print([*map(states_of, pids)])
+    assert [*map(ticks_of, pids)] == used
     for node in NODES:
         hosts.reconnect(node)
     until("the guests to go on", lambda: not any("T" in states_of(pid) for pid in pids), 60)
@@ -169,7 +181,7 @@ def main(directory, *chosen):
             step(hosts)
             print(f"{step.__name__}: {time.monotonic() - began:.0f} s", flush=True)
     except Exception:
-        print(health(hosts), *hosts.overview().guests, sep="\n")
+        print(health(hosts))
         raise
     hosts.finish()
     print("all steps have passed")

@@ -67,6 +67,7 @@ def refusals(hosts):
         refused(hosts.corral, "guest", "protect", "bad", match=words)
         hosts.virsh(2, "undefine", "--keep-nvram", "bad")
     refused(hosts.corral, "guest", "protect", "bad", match="no host has a guest")
+    refused(hosts.corral, "datastore", "remove", "data", "--yes", match="has the records of the protected guests")
     refused(hosts.corral, "guest", "start", "bad", match="no protected guest")
 
 
@@ -155,6 +156,7 @@ def snapshots(hosts):
     hosts.kill(node)
     assert "disk.overlay" in hosts.virsh(host_of(hosts, node), "domblklist", NAME)
     hosts.bring_back(node)
+    hosts.virsh(host_of(hosts), "blockcommit", NAME, "vda", "--active", "--shallow")  # Its caller is gone.
     hosts.corral("guest", "snapshot", "--merge", NAME)
     assert os.listdir(directory) == ["disk"]
     hosts.corral("guest", "stop", "--force", NAME)

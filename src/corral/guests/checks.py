@@ -37,6 +37,7 @@ REACH_S: Final = 3600  # A connection by ssh is expensive, so one that works is 
 LOOK_S: Final = 5
 LIMIT_S: Final = 30
 TEXTS_MAX: Final = 100  # A host reports so many different reasons, so that its status stays small.
+TOO_MANY: Final = "it has too many snapshots and checkpoints for its record; delete some"
 MORE: Final = "the host has too many reasons to report them all; `corral guest protect` prints this one"
 
 
@@ -141,6 +142,9 @@ class Checker:
         it in a migration. Raises ClusterError and OSError."""
         found = await self._hypervisor.lacks(wanted)
         lacking = {each.uuid: [*filter(None, map(self._local.lack_of, each.datastores))] for each in wanted}
+        uuids = {domain.name: uuid for uuid, domain in self._local.seen.domains.items()}
+        for each in (each for each in wanted if uuids.get(each.name, each.uuid) != each.uuid):
+            lacking[each.uuid].append("another guest has the same name")
         reachable = [each for each in wanted if not lacking[each.uuid] and not each.obstacle]
         for uuid, reason in (await self._store.all_misplaced(reachable, self._local.places())).items():
             lacking[uuid] += filter(None, [reason])
@@ -151,12 +155,13 @@ class Checker:
         OSError."""
         running = [each.live for each in copies if each.live]
         found = await self._hypervisor.migration_obstacles(running)
-        for uuid, paths in (await self._store.missing_media(running)).items():
-            if paths:
-                found[uuid] = f"its medium {paths[0]} is missing; eject it with `virsh change-media --eject`"
+        # The other guests must not wait for a datastore that hangs.
+        if with_media := [each for each in running if any(file.is_medium for file in definitions.files(each.xml))]:
+            reasons = await self._store.unshared_media(with_media, self._local.places())
+            found |= {uuid: reason for uuid, reason in reasons.items() if reason}
         for live, _, packed, _ in copies:
             if live and len(packed) > definitions.PACKED_MAX:
-                found[live.uuid] = "it has too many snapshots and checkpoints for its record; delete some"
+                found[live.uuid] = TOO_MANY
             elif live and packed and not all_know_rules(others) and definitions.unpack(packed).snapshots:
                 found[live.uuid] = "it has snapshots, and a host runs an earlier corral-guests; restart that service"
         return found

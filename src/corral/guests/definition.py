@@ -154,10 +154,29 @@ def optional_media(xml: str) -> dict[str, str]:
     return found
 
 
-def has_unmigratable_clock(xml: str) -> bool:
+def migration_obstacle(xml: str, *, can_migrate_virtiofs: bool) -> str:
+    """Returns a sentence about a part of a guest for which libvirt refuses a migration, or ""."""
     root = _root(xml)
-    has_feature = root.find("cpu/feature[@name='invtsc'][@policy='require']") is not None
-    return has_feature and root.find("clock/timer[@name='tsc'][@frequency]") is None
+    has_invtsc = root.find("cpu/feature[@name='invtsc'][@policy='require']") is not None
+    if has_invtsc and root.find("clock/timer[@name='tsc'][@frequency]") is None:
+        return "its CPU has the feature invtsc; give its timer tsc a frequency"
+    if any(each.get("role") != "master" for each in root.iterfind("devices/shmem")):
+        return "it has a <shmem> device whose role is not master"
+    has_virtiofs = root.find("devices/filesystem/driver[@type='virtiofs']") is not None
+    return "this libvirt migrates no guest with a shared directory" * (has_virtiofs and not can_migrate_virtiofs)
+
+
+def has_cpu_of_host(xml: str) -> bool:
+    return _attribute(_root(xml), "cpu", "mode") in ("host-passthrough", "maximum")
+
+
+def cpu_of_host(capabilities: str) -> str:
+    """Returns an element <cpu> for the processor in the XML of the capabilities of a host, or ""."""
+    mode = _root(capabilities).find("cpu/mode[@name='host-model'][@supported='yes']")
+    if mode is None:
+        return ""
+    parts = (tostring(each, "unicode").strip() for each in mode if each.tag in ("model", "vendor", "feature"))
+    return f"<cpu mode='custom' match='exact'>{''.join(parts)}</cpu>"
 
 
 def backup_files(xml: str) -> tuple[str, ...]:
@@ -190,6 +209,19 @@ def is_part(packed: bytes, whole: bytes) -> bool:
     """Returns whether `whole` has all snapshots and checkpoints of `packed`."""
     some, every = unpack(packed), unpack(whole)
     return some.snapshots.keys() <= every.snapshots.keys() and some.checkpoints.keys() <= every.checkpoints.keys()
+
+
+def united(packed: bytes, more: bytes) -> bytes:
+    """Returns the snapshots and checkpoints of both."""
+    if is_part(more, packed):
+        return packed
+    first, second = unpack(packed), unpack(more)
+    return pack(Snapshots(first.snapshots | second.snapshots, first.checkpoints | second.checkpoints, second.current))
+
+
+def text_of(packed: bytes) -> str:
+    found = unpack(packed)
+    return "".join((*found.snapshots.values(), *found.checkpoints.values()))
 
 
 def with_snapshots(definition: Definition, packed: bytes) -> Definition:

@@ -23,22 +23,16 @@ PREFIX = "corral: "
 ADMITTED = "admitted"
 
 
-def corral_lines(process: "int | str" = "self") -> list[tuple[str, str, str]]:
-    """Returns the id, the device number and the path of each mount of corral that a process sees. It makes no call on
-    any of them."""
-    found = []
-    with open(f"/proc/{process}/mountinfo", "rb") as table:
+def corral_mounts() -> dict[str, str]:
+    """Returns the device number of each mount point of corral, without a call on any of them."""
+    found = {}
+    with open("/proc/self/mountinfo", "rb") as table:
         for line in table:
             if b" - fuse.corral " in line:
-                number, _, device, _, path, *_ = line.split()
+                _, _, device, _, path, *_ = line.split()
                 path = re.sub(rb"\\([0-7]{3})", lambda match: bytes([int(match[1], 8)]), path)
-                found.append((number.decode(), device.decode(), os.fsdecode(path)))
+                found[os.fsdecode(path)] = device.decode()
     return found
-
-
-def corral_mounts() -> dict[str, str]:
-    """Returns the device number of each mount point of corral."""
-    return {path: device for _, device, path in corral_lines()}
 
 
 def listed_guests(state: str) -> "set[str] | None":

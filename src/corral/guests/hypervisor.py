@@ -33,6 +33,7 @@ DETAILS.update({6: End.STOPPED})
 NOT_UP: Final = (0, 2, 11, 12, 13)  # A paused guest with one of these reasons starts or migrates.
 KEEP_TPM: Final = 1 << 6  # A libvirt before 8.9 refuses this flag, and so keeps the definition.
 DISK_ERRORS: Final = {1: "a request of its disk {} has failed", 2: "there is no space for its disk {}"}
+MIGRATES_VIRTIOFS: Final = 10_005_000  # From this version on, only libvirt knows whether a shared directory migrates.
 JOB_S: Final = 1800  # A migration or a merge is aborted after this time.
 
 _to_look: Final = Threads(1)
@@ -192,6 +193,10 @@ class Hypervisor:
         """Reads a guest. It also switches its autostart off, which would start a guest that should stay off."""
         libvirt, secure = self._libvirt, self._libvirt.VIR_DOMAIN_XML_SECURE
         live = definition.parse(domain.XMLDesc(secure)) if domain.isActive() else None
+        if live and definition.has_cpu_of_host(live.xml):
+            with suppress(libvirt.libvirtError):
+                capabilities = domain.connect().getDomainCapabilities(*definition.needs(live.xml).machine)
+                live = replace(live, cpu=definition.cpu_of_host(capabilities))
         stored = None
         if domain.isPersistent():
             stored = definition.parse(domain.XMLDesc(secure | libvirt.VIR_DOMAIN_XML_INACTIVE))
@@ -242,7 +247,10 @@ class Hypervisor:
             needs = definition.needs(guest.xml)
             found = [f"its network {name} is missing" for name in sorted(needs.interfaces - interfaces)]
             for kind, names in (("network", needs.networks), ("filter", needs.filters), ("secret", needs.secrets)):
-                found += [f"its {kind} {name} is missing" for name in sorted(names and names - present(kind))]
+                try:
+                    found += [f"its {kind} {name} is missing" for name in sorted(names and names - present(kind))]
+                except libvirt.libvirtError as error:  # The driver for that kind may not run.
+                    found.append(f"libvirt reports: {error}")
             if needs.firmware and not os.path.exists(needs.firmware):
                 found.append(f"its firmware {needs.firmware} is missing")
             found += filter(None, [refusal("getDomainCapabilities", *needs.machine) or of_cpu(needs, needs.cpu)])
@@ -256,9 +264,10 @@ class Hypervisor:
         """Returns for each of these live definitions the reason why a device keeps its guest on this host, or ""."""
         with self._connected() as connection:
             versions = connection.getLibVersion(), connection.getVersion()
-        clock = "its CPU has the feature invtsc; give its timer tsc a frequency"
+        is_new = versions[0] >= MIGRATES_VIRTIOFS
         return {
-            each.uuid: tpm.obstacle(each, *versions) or clock * definition.has_unmigratable_clock(each.xml)
+            each.uuid: tpm.obstacle(each, *versions)
+            or definition.migration_obstacle(each.xml, can_migrate_virtiofs=is_new)
             for each in running
         }
 
@@ -396,7 +405,8 @@ class Hypervisor:
         with self._connected() as connection:
             domain = connection.lookupByUUIDString(uuid)
             flags = libvirt.VIR_DOMAIN_BLOCK_COMMIT_ACTIVE | libvirt.VIR_DOMAIN_BLOCK_COMMIT_SHALLOW
-            domain.blockCommit(target, None, None, 0, flags)
+            if domain.blockJobInfo(target).get("type") != libvirt.VIR_DOMAIN_BLOCK_JOB_TYPE_ACTIVE_COMMIT:
+                domain.blockCommit(target, None, None, 0, flags)  # Otherwise an earlier merge has lost its caller.
             while not definition.is_ready(domain.XMLDesc(), target):
                 if not domain.blockJobInfo(target) or time.monotonic() > deadline:
                     with suppress(libvirt.libvirtError):

@@ -93,8 +93,12 @@ def misplaced(definition: Definition, places: Mapping[str, str]) -> str:
     return ""
 
 
-def missing_media(xml: str) -> list[str]:
-    return [each.path for each in definitions.files(xml) if each.is_medium and not os.path.exists(each.path)]
+def unshared_medium(xml: str, places: Mapping[str, str]) -> str:
+    """Returns a sentence about a medium of a running guest that another host could not open, or ""."""
+    for path in (each.path for each in definitions.files(xml) if each.is_medium):
+        if not os.path.exists(path) or not _datastore_of(os.path.realpath(path), places):
+            return f"its medium {path} is missing or not on a datastore; eject it with `virsh change-media --eject`"
+    return ""
 
 
 def look_suspicious(recorded: Iterable[Definition], in_use: Collection[str]) -> set[str]:

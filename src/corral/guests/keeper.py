@@ -123,14 +123,18 @@ class Keeper:
             self.promise = replace(self.promise, can_arm=True, problem="")
 
     def _halt_or_resume(self, entries: Mapping[str, Entry]) -> None:
-        """Keeps each guest halted that another host may soon start (GUEST-6). The time `since` of an entry proves a
-        contact too, because the service has written the record after it. Only that proof lets a guest continue."""
-        now, earlier = self._clock(), self.promise.halted
+        """Keeps each guest halted that another host may soon start (GUEST-6). The start of a guest and its confirmation
+        prove a contact too, because the service has written the record then. Only such a proof lets a guest
+        continue."""
+        now, earlier, due = self._clock(), self.promise.halted, {}
         is_isolated = now - self.promise.contact >= self._isolation
-        unconfirmed = ((uuid, entry.name) for uuid, entry in entries.items() if now - entry.since >= self._isolation)
-        due = {
-            uuid: name for uuid, name in unconfirmed if uuid in earlier or (is_isolated and self._qemus.exists(name))
-        }
+        confirmed = self._ledger.confirmations() if earlier or is_isolated else {}
+        for uuid, entry in entries.items():
+            is_old = now - max(entry.since, confirmed.get(uuid, entry.since)) >= self._isolation
+            # libvirt may still call a killed guest running, so it counts as halted until the service knows of its end.
+            may_exist = uuid in earlier and not entry.end
+            if is_old and (uuid in earlier or is_isolated) and (may_exist or self._qemus.exists(entry.name)):
+                due[uuid] = entry.name
         for uuid in sorted(earlier.keys() - due.keys()):
             self._qemus.resume(earlier[uuid])
             self._signalled.discard(uuid)

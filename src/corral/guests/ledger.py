@@ -6,7 +6,7 @@ keeps the end of its guest until the record has it, so that a reboot does not tu
 
 import os
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, final
@@ -57,10 +57,17 @@ class Ledger:
         self._state: Final = state
         self._edits: Final = state / "edits"
         self._promise: Final = runtime / "promise"
+        self._confirmations: Final = runtime / "confirmations"
         self._cached: tuple[int | None, dict[str, Entry]] = None, {}
 
     def entries(self) -> dict[str, Entry]:
-        """Returns the entries by UUID. It reads the disk only after a change, because that disk may be on the SAN."""
+        """Returns the entries by UUID. It reads the disk only after a change, because that disk may be on the SAN. If
+        the disk fails, the service cannot add an entry either, so the known ones stay."""
+        with suppress(OSError):
+            self._read_entries()
+        return dict(self._cached[1])
+
+    def _read_entries(self) -> None:
         changed = self._state.stat().st_mtime_ns
         if changed != self._cached[0]:
             found, is_settled = {}, abs(time.time() - changed / 1e9) > SETTLED_S
@@ -68,7 +75,6 @@ class Ledger:
                 with suppress(FileNotFoundError, msgspec.DecodeError):
                     found[path.stem] = msgspec.json.decode(path.read_bytes(), type=Entry)
             self._cached = changed if is_settled else None, found
-        return dict(self._cached[1])
 
     def put(self, uuid: str, entry: Entry | None) -> None:
         if entry is None:
@@ -103,8 +109,21 @@ class Ledger:
         if promise is None:
             self._promise.unlink(missing_ok=True)
             return
-        self._promise.with_suffix(".new").write_bytes(msgspec.json.encode(promise))
-        self._promise.with_suffix(".new").replace(self._promise)
+        _replace(self._promise, msgspec.json.encode(promise))
+
+    def confirmations(self) -> dict[str, float]:
+        """Returns for each guest that was halted the time after which the service has written its record again."""
+        with suppress(OSError):
+            return msgspec.json.decode(self._confirmations.read_bytes(), type=dict[str, float])
+        return {}
+
+    def set_confirmations(self, times: Mapping[str, float]) -> None:
+        _replace(self._confirmations, msgspec.json.encode(times))
+
+
+def _replace(path: Path, content: bytes) -> None:
+    path.with_suffix(".new").write_bytes(content)
+    path.with_suffix(".new").replace(path)
 
 
 def _write(path: Path, content: bytes) -> None:

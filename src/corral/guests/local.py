@@ -64,23 +64,33 @@ class LocalHost:
         self.promise = ledger.promise()
         self.protected = ledger.protected()
         self.mounts: dict[str, corral.Mount] = {}  # This has the mounts that have not failed, by their datastores.
-        self._datastores: dict[str, str] | None = None  # This has the same ones by their device numbers.
+        self._datastores: dict[str, str] = {}  # This has the same ones by their device numbers.
+        self._table: dict[str, str] = {}
+        self._search_is_due = True
+        self.confirmations: dict[str, float] = {}
         self._io_errors: dict[str, str] = {}
         self.seen = Observation(None, {})
         self._libvirt_problem = "its libvirt has not answered yet"
 
     async def read_state(self) -> None:
-        self.promise, self.state = self._ledger.promise(), await self._cluster.host()
+        self.state = await self._cluster.host()
+        self.promise = self._ledger.promise()
+
+    def needs_mounts(self) -> bool:
+        """Returns whether `find_mounts` must run although corrald has reported no change. The kernel's table may have
+        changed, or the last search for failed files has not ended in time."""
+        return self._search_is_due or self._table != self._machine.devices()
 
     async def find_mounts(self) -> None:
         """Reads the mounts. If one has ended, it kills each guest that has a file of it open (GUEST-7). Usually
         `lost=kill` has done that already."""
         began, mounts = self._machine.clock(), await self._cluster.mounts()
-        devices = self._machine.devices()
+        devices = self._table = self._machine.devices()
         failed = {devices[each.path] for each in mounts if each.state == "failed" and each.path in devices}
         self.mounts = {each.filesystem: each for each in mounts if each.state != "failed" and each.path in devices}
         earlier, self._datastores = self._datastores, {devices[each.path]: name for name, each in self.mounts.items()}
-        if earlier is not None and earlier.keys() <= self._datastores.keys() and not failed:
+        self._search_is_due |= bool(failed) or not earlier.keys() <= self._datastores.keys()
+        if not self._search_is_due:
             return
         entries = [each for each in self.entries.values() if each.boot == self._machine.boot and each.since < began]
         with suppress(TimeoutError):
@@ -89,6 +99,7 @@ class LocalHost:
                 lost = await self._machine.qemus.with_failed_files(names, self._datastores.keys(), failed)
                 for entry in (each for each in self.entries.values() if each.name in lost and each.since < began):
                     self.kill(entry.name, "its mount has failed")
+                self._search_is_due = False
 
     def kill(self, name: str, reason: str) -> None:
         if self._machine.qemus.kill(name):
@@ -96,7 +107,7 @@ class LocalHost:
 
     def places(self) -> dict[str, str]:
         """Returns the datastore of each mount point that has not failed, also of bind mounts."""
-        known = self._datastores or {}
+        known = self._datastores
         return {path: known[device] for path, device in self._machine.devices().items() if device in known}
 
     def usable_datastores(self) -> tuple[str, ...]:
@@ -210,9 +221,11 @@ class LocalHost:
     def note_confirmed(self, uuid: str, since: float) -> None:
         """Notes that the record of a halted guest was written after the time `since`, so that the keeper continues
         it."""
-        if uuid in self.entries:
-            self._put(uuid, replace(self.entries[uuid], since=since))
-            self._ledger.wake_keeper()
+        self.confirmations = {each: at for each, at in self.confirmations.items() if each in self.entries} | {
+            uuid: since
+        }
+        self._ledger.set_confirmations(self.confirmations)
+        self._ledger.wake_keeper()
 
     def note_end(self, uuid: str, end: End | None) -> None:
         """Notes the end of a protected guest, or with None that it runs."""
@@ -224,9 +237,9 @@ class LocalHost:
         """Removes the entries of guests that are not protected, or whose end is recorded. It also notes which guests
         are protected, for the time when their records cannot be read."""
         if self.protected != (protected := {*records.guests, *records.damaged}):
-            self.protected = protected
             with suppress(OSError):
                 self._ledger.set_protected(protected)
+                self.protected = protected
         for uuid, entry in list(self.entries.items()):
             guest = records.guests.get(uuid)
             is_needed = uuid in records.damaged or (guest is not None and (guest.runner_on(node) or uuid in active))

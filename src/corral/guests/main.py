@@ -129,8 +129,8 @@ def serve(settings: Settings, open_watchdog: Callable[[str, int], corral.Watchdo
     for directory in (STATE, RUNTIME):
         directory.mkdir(0o700, exist_ok=True)
     with (RUNTIME / "lock").open("a+") as lock:
+        _install_hook()  # This may fail, so it comes before another keeper is replaced.
         _take_lock(lock)
-        _install_hook()
         asyncio.run(_keep(settings, Tools(_boot(), _clock, Qemus(), open_watchdog), lock))
 
 
@@ -193,13 +193,15 @@ async def _keep(settings: Settings, tools: Tools, lock: TextIO) -> None:
         tasks = [group.create_task(each) for each in (keeper.run(), connect(), _supervise(settings, stopped, keeper))]
         await stopped.wait()
         asyncio.get_running_loop().add_signal_handler(signal.SIGUSR1, tasks[-1].cancel)
-        print(os.getpid(), end="", file=lock, flush=True)
-        has_successor = LEAVES in os.environ
+        needs_successor = False
+        with suppress(OSError):
+            os.write(lock.fileno(), b"%d" % os.getpid())
+            needs_successor = LEAVES not in os.environ
         while not (await asyncio.wait(tasks[-1:], timeout=LAST_WRITES_S))[0]:
             if not keeper.promise.halted and not any(each.may_run(tools.boot) for each in ledger.entries().values()):
                 break
-            if not has_successor and not await _is_shutting_down():
-                has_successor = True
+            if needs_successor and not await _is_shutting_down():
+                needs_successor = False
                 _start_successor()
         (keeper.hand_over if tasks[-1].cancelled() else keeper.disarm)()
         signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])  # Its handler ends before this process does.
@@ -217,30 +219,40 @@ def _start_successor() -> None:
 
 
 async def _supervise(settings: Settings, stopped: asyncio.Event, keeper: Keeper) -> None:
-    """Runs the service, and restarts it until it ends with status 0 and no guest is halted. The service writes a byte
-    each second as a sign of life. After `stopped` is set, each such byte is answered with SIGTERM."""
+    """Runs the service again and again, until it has finished a stop and no guest is halted."""
     while True:
-        child = await asyncio.create_subprocess_exec(
-            sys.executable, "-m", __name__, msgspec.json.encode(settings), stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE, start_new_session=True,
-        )  # fmt: skip
-        assert child.stdout is not None
         try:
-            with suppress(TimeoutError, ProcessLookupError):
-                patience = START_S
-                while sent := await asyncio.wait_for(child.stdout.read(4096), patience):
-                    patience = SILENT_S
-                    if WAKE in sent:
-                        keeper.guard()
-                    if stopped.is_set():
-                        os.kill(child.pid, signal.SIGTERM)
-        finally:
-            with suppress(ProcessLookupError):
-                os.kill(child.pid, signal.SIGKILL)
-        if await child.wait() == 0 and not keeper.promise.halted:
-            return
-        log.warning("the service has ended with status %s, and starts again", child.returncode)
+            status = await _run_child(settings, stopped, keeper)
+        except OSError as error:
+            log.error("the service cannot be started: %s", error)
+        else:
+            if status == 0 and stopped.is_set() and not keeper.promise.halted:
+                return
+            log.warning("the service has ended with status %s, and starts again", status)
         await asyncio.sleep(1)
+
+
+async def _run_child(settings: Settings, stopped: asyncio.Event, keeper: Keeper) -> int:
+    """Runs the service once, and returns its exit status. It writes a byte each second as a sign of life. After
+    `stopped` is set, each such byte is answered with SIGTERM."""
+    child = await asyncio.create_subprocess_exec(
+        sys.executable, "-m", __name__, msgspec.json.encode(settings), stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE, start_new_session=True,
+    )  # fmt: skip
+    assert child.stdout is not None
+    try:
+        with suppress(TimeoutError, ProcessLookupError):
+            patience = START_S
+            while sent := await asyncio.wait_for(child.stdout.read(4096), patience):
+                patience = SILENT_S
+                if WAKE in sent:
+                    keeper.guard()
+                if stopped.is_set():
+                    os.kill(child.pid, signal.SIGTERM)
+    finally:
+        with suppress(ProcessLookupError):
+            os.kill(child.pid, signal.SIGKILL)
+    return await child.wait()
 
 
 # --- the service -----------------------------------------------------------------------------------------------------

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from corral import ClusterError
 from corral.guests import definition as definitions
-from corral.guests.checks import all_know_rules
+from corral.guests.checks import TOO_MANY, all_know_rules
 from corral.guests.hypervisor import JOB_S
 from corral.guests.placement import Placement
 from corral.guests.records import UNREACHED, Copy, Guest, Wanted
@@ -40,7 +40,7 @@ class Mover:
             raise ClusterError(f"{guest.definition.obstacle}; remove that cause first")
         targets, deadline, errors = self._targets(guest, node), service.machine.clock() + seconds, []
         with self._migrating(guest.uuid):
-            await self._prepare(guest, returns=returns)
+            await self._prepare(guest, self._origin(guest) if returns else node * (node == guest.returns_to))
             for target in targets:
                 if (left := deadline - service.machine.clock()) <= 0 or target not in service.peers.hosts:
                     continue
@@ -88,7 +88,7 @@ class Mover:
     async def _copy_of(self, guest: Guest) -> Copy:
         return (await self._hypervisor.copies({guest.uuid: guest.name})).get(guest.uuid, Copy(None, None))
 
-    async def _prepare(self, guest: Guest, *, returns: bool) -> None:
+    async def _prepare(self, guest: Guest, returns_to: int) -> None:
         """Writes the snapshots of a running guest into its record, and then removes them from libvirt (GUEST-9)."""
         service, me = self._service, self._service.me.node
         copy = await self._copy_of(guest)
@@ -101,11 +101,10 @@ class Mover:
             old = guest.definition
             if guest.home != me:
                 raise ClusterError("it has just arrived; try again")
-            if old.lacks_snapshots and not definitions.is_part(copy.snapshots, old.snapshots):
-                raise ClusterError("its snapshots are not all defined yet; try again")
-            new = definitions.with_snapshots(old, old.snapshots if old.lacks_snapshots else copy.snapshots)
-            new = replace(new, lacks_snapshots=bool(new.snapshots))
-            return replace(guest, definition=new, returns_to=self._origin(guest) * returns)
+            packed = definitions.united(old.snapshots, copy.snapshots) if old.lacks_snapshots else copy.snapshots
+            if (new := definitions.with_snapshots(old, packed)).snapshots != packed:
+                raise ClusterError(TOO_MANY)
+            return replace(guest, definition=replace(new, lacks_snapshots=bool(packed)), returns_to=returns_to)
 
         await service.change(guest.uuid, prepared)
         if copy.snapshots:
@@ -122,10 +121,12 @@ class Mover:
         operator cannot edit a copy here while this host is unable to record that (GUEST-4)."""
         service, me = self._service, self._service.me.node
         copy = await self._copy_of(guest)
+        if len(copy.snapshots) > definitions.PACKED_MAX:
+            raise ClusterError(TOO_MANY)
 
         def is_current(guest: Guest) -> bool:
             known = guest.definition
-            has_xml = copy.stored is None or copy.stored.xml == known.xml
+            has_xml = copy.stored is None or (copy.stored.xml, copy.stored.is_saved) == (known.xml, known.is_saved)
             is_part = known.lacks_snapshots and definitions.is_part(copy.snapshots, known.snapshots)
             return has_xml and (is_part or copy.snapshots == known.snapshots)
 
@@ -181,6 +182,9 @@ class Mover:
             with suppress(TimeoutError):
                 async with asyncio.timeout(migrations_end - now):
                     for guest in guests:
+                        with suppress(ClusterError, OSError):  # A guest that must shut down returns too.
+                            await service.change(guest.uuid, lambda it: replace(it, returns_to=self._origin(it)))
+                    for guest in guests:
                         try:
                             await self.migrate(guest, returns=True, seconds=migrations_end - service.machine.clock())
                         except (ClusterError, OSError) as error:
@@ -202,5 +206,5 @@ def _urgency(guest: Guest) -> tuple[int, int]:
 
 def _can_be_handed_over(guest: Guest, me: int) -> bool:
     """Returns whether a guest is off on this host, and needs nothing that only this host has."""
-    is_off = guest.wanted is not Wanted.ON and not guest.runners
+    is_off = not guest.runners and not guest.starter
     return guest.home == me and is_off and not (guest.definition.is_saved or guest.definition.obstacle)

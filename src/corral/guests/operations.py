@@ -3,7 +3,7 @@ request."""
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from contextlib import asynccontextmanager
 from typing import Final, final
 
@@ -26,6 +26,14 @@ AGAIN_S: Final = 5  # A guest that still boots ignores the request to shut down,
 async def connected(socket: str, tell: Callable[[str], None]) -> AsyncIterator["Operations"]:
     async with corral.connect(socket) as cluster, await cluster.port(NAME, receive=False) as port:
         yield Operations(cluster, port, await cluster.members(), tell)
+
+
+def _against_rules(seen: Overview, allowed: Iterable[int]) -> dict[int, list[str]]:
+    """Returns the hosts that keep a rule from being set, with the reasons. The service of a host that is away does not
+    report, and refuses a record with a rule if it is too old for it."""
+    found = {node: ["its service corral-guests does not report"] for node in allowed if node not in seen.hosts}
+    older = (node for node, status in seen.hosts.items() if status.host.version < VERSION)
+    return found | {node: ["its service corral-guests knows no rules; upgrade and restart it"] for node in older}
 
 
 @final
@@ -100,35 +108,24 @@ class Operations:
     ) -> list[str]:
         """Protects a guest, or changes its settings. A setting of None stays as it is."""
         seen = await self._overview()
-        known = next(
-            (each for each in seen.guests if each.name == name),
-            GuestStatus(name, "stopped", priority=PRIORITY_MAX // 2),
-        )
-        priority, rule = known.priority if priority is None else priority, known.hosts if allowed is None else allowed
+        known = next((each for each in seen.guests if each.name == name), None)
+        if priority is None:
+            priority = PRIORITY_MAX // 2 if known is None else known.priority
+        rule = allowed if allowed is not None else () if known is None else known.hosts
         hosts = [node for node, status in seen.hosts.items() if not status.host.is_away]
-        reasons = [f"{self._label(node)}: its service corral-guests does not report" for node in seen.silent]
-        for node in (
-            node for node, status in seen.hosts.items() if status.host.version < VERSION and (apart or allowed)
-        ):
-            reasons.append(f"{self._label(node)}: its service corral-guests knows no rules; upgrade and restart it")
-        reasons += [
-            f"{self._label(node)}: it runs no service corral-guests" for node in allowed or () if node not in seen.hosts
-        ]
-        reasons += [f"{self._label(node)}: {each}" for node in hosts if (each := seen.hosts[node].host.problem)]
-        reasons += ["fewer than two hosts run the service corral-guests; start it on all of them"] * (len(hosts) < 2)
-        if not reasons:
-            node, found = self._owner(name, {node: await self._ask(node, Request("find", name)) for node in hosts})
-            causes: dict[str, list[str]] = {}
-            for host in (each for each in hosts if each in rule or each == node or not rule):
-                for line in (await self._ask(host, Request("check", name, found.xml))).lines:
-                    causes.setdefault(line, []).append(self._label(host))
-            reasons = [f"{', '.join(labels)}: {line}" for line, labels in causes.items()]
-        if reasons:
-            raise corral.ClusterError(f"the guest {name} cannot be protected. {'. '.join(reasons)}")
-        await self._ask(node, Request("protect", name, found.xml, priority, apart=apart, hosts=allowed))
+        has_rules, is_active = (apart, allowed) != (None, None), False
+        self._refuse(name, _against_rules(seen, allowed or ()) if apart or allowed else {})
+        if known is not None and has_rules:
+            await self._ask(
+                (await self._find(name))[1], Request("rules", name, "", priority, apart=apart, hosts=allowed)
+            )
+        else:
+            node, found = await self._check(name, seen, hosts, rule)
+            await self._ask(node, Request("protect", name, found.xml, priority, apart=apart, hosts=allowed))
+            is_active = found.is_active
 
         def is_shown(guest: GuestStatus | None) -> bool:
-            if guest is None or (found.is_active and guest.state == "stopped"):
+            if guest is None or (is_active and guest.state == "stopped"):
                 return False
             return (guest.priority, guest.hosts) == (priority, rule) and apart in (None, guest.apart)
 
@@ -139,6 +136,31 @@ class Operations:
                 f"no service corral-guests runs on {', '.join(others)}; start it there if that node runs libvirt"
             )
         return [f"the guest {name} is protected by {', '.join(map(self._label, rule or hosts))}"]
+
+    def _refuse(self, name: str, reasons: Mapping[int, Iterable[str]]) -> None:
+        """Raises ClusterError with each distinct reason of these hosts, if there is one."""
+        hosts: dict[str, list[str]] = {}
+        for node, lines in reasons.items():
+            for line in filter(None, lines):
+                hosts.setdefault(line, []).append(self._label(node))
+        if hosts:
+            text = ". ".join(f"{', '.join(labels)}: {line}" for line, labels in hosts.items())
+            raise corral.ClusterError(f"the guest {name} cannot be protected. {text}")
+
+    async def _check(self, name: str, seen: Overview, hosts: list[int], rule: tuple[int, ...]) -> tuple[int, Reply]:
+        """Returns the host that has a guest, and its definition. Raises ClusterError unless all hosts that its rule
+        allows could run it."""
+        silent = {node: ["its service corral-guests does not report"] for node in seen.silent}
+        self._refuse(name, silent | {node: [seen.hosts[node].host.problem] for node in hosts})
+        if len(hosts) < 2:
+            raise corral.ClusterError(
+                f"the guest {name} cannot be protected. Fewer than two hosts run the service corral-guests; start it "
+                "on all of them"
+            )
+        node, found = self._owner(name, {node: await self._ask(node, Request("find", name)) for node in hosts})
+        asked = [each for each in hosts if each in rule or each == node or not rule]
+        self._refuse(name, {each: (await self._ask(each, Request("check", name, found.xml))).lines for each in asked})
+        return node, found
 
     def _owner(self, name: str, replies: dict[int, Reply]) -> tuple[int, Reply]:
         """Returns the host on which the guest runs, or else the only one that has its definition."""

@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Iterable
 from typing import Final, final
 
-from corral.guests.records import CANNOT_RECEIVE, CANNOT_START, VERSION, Guest, Host
+from corral.guests.records import CANNOT_RECEIVE, CANNOT_START, VERSION, End, Guest, Host
 from corral.guests.rules import Label
 
 
@@ -37,8 +37,10 @@ class Placement:
             host = self._hosts[node]
             cannot_start = bool(host.finding(guest.name, CANNOT_START))
             cannot_receive = bool(guest.runners and host.finding(guest.name, CANNOT_RECEIVE))
+            attempts = guest.attempts.count(node)
+            failed_starts = attempts * (guest.end is End.FAILED)
             return (
-                cannot_start, cannot_receive, guest.attempts.count(node), self._groups[guest.apart, node],
+                cannot_start, cannot_receive, failed_starts, self._groups[guest.apart, node], attempts,
                 node != guest.returns_to, node != guest.home, -self._room[node], node,
             )  # fmt: skip
 

@@ -9,7 +9,6 @@ import ctypes
 import errno
 import fcntl
 import os
-import re
 import signal
 import struct
 import time
@@ -18,12 +17,12 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, final
 
-from corral.guests.hook import corral_lines
 from corral.guests.threads import Threads
 
 QEMU_STATE: Final = Path("/run/libvirt/qemu")
 FLOCK: Final = struct.Struct("hhqqi4x")
-STATE: Final = re.compile(rb"^State:\s+(\w).*^SigPnd:\s+(\w+)", re.MULTILINE | re.DOTALL)
+HALTING: Final = 1 << signal.SIGSTOP - 1 | 1 << signal.SIGKILL - 1
+PENDING: Final = 28  # This field after the name in /proc/PID/task/TID/stat has the pending signals of that thread.
 LOOKS: Final = 5
 
 _tgkill: Final = getattr(ctypes.CDLL(None), "tgkill", lambda *_: None)  # Without it, `is_halted` fails.
@@ -56,13 +55,14 @@ def _may_run(pid: int, thread: int) -> bool:
     """Returns whether a thread has neither stopped nor a pending SIGSTOP or SIGKILL. /proc shows the two facts of
     different moments, so a thread that is just stopping is looked at again."""
     for look in range(LOOKS):
-        time.sleep(look / 1000)
         try:
-            found = STATE.search(Path(f"/proc/{pid}/task/{thread}/status").read_bytes())
+            with open(f"/proc/{pid}/task/{thread}/stat", "rb", buffering=0) as file:
+                fields = file.read(4096).rpartition(b")")[2].split()
         except (FileNotFoundError, ProcessLookupError):
             return False
-        if found and (found[1] in b"TZX" or int(found[2], 16) & (1 << signal.SIGSTOP - 1 | 1 << signal.SIGKILL - 1)):
+        if fields[0] in b"TZX" or int(fields[PENDING]) & HALTING:
             return False
+        time.sleep(look / 1000)
     return True
 
 
@@ -75,12 +75,15 @@ def _signal(name: str, number: signal.Signals) -> bool:
 
 
 def _open_files(pid: int) -> Iterator[tuple[str, str]]:
-    """Yields the link to each open file of a process, with the device number of its mount if that is one of corral."""
-    devices = {number: device for number, device, _ in corral_lines(pid)}
+    """Yields the link to each open file of a process with the device number of its mount of corral, or with "" if the
+    table of the process lacks its mount. It leaves out the files of other filesystems."""
+    lines = Path(f"/proc/{pid}/mountinfo").read_text(errors="replace").split("\n")
+    devices = {line.split()[0]: line.split()[2] if " - fuse.corral " in line else None for line in lines if line}
     for descriptor in os.listdir(f"/proc/{pid}/fd"):
         with suppress(FileNotFoundError):
             facts = Path(f"/proc/{pid}/fdinfo/{descriptor}").read_text(errors="replace")
-            yield f"/proc/{pid}/fd/{descriptor}", devices.get(facts.partition("mnt_id:")[2].split()[0], "")
+            if (device := devices.get(facts.partition("mnt_id:")[2].split()[0], "")) is not None:
+                yield f"/proc/{pid}/fd/{descriptor}", device
 
 
 def _has_no_server(file: str) -> bool:

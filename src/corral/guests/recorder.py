@@ -88,9 +88,11 @@ class Recorder:
             return None
         if new.disks == old.disks and any(each.is_incoming for each in guest.runners_beside(me)):
             return None  # The migration may bring an earlier definition, which would replace this one (GUEST-9).
-        if copy.live and (copy.stored is None or (guest.home != me and new.xml == copy.live.xml)):
-            await self._hypervisor.define(new.xml)  # A migration has not brought its stored definition.
+        is_admitted = guest.home == me or guest.runner_on(me)
+        if copy.live and (copy.stored is None or (not is_admitted and new.xml == copy.live.xml)):
+            await self._hypervisor.define(new.xml)  # The stored definition is missing, or may have former disks.
         if old.snapshots and (old.lacks_snapshots or guest.home != me):
+            new = definitions.with_snapshots(new, definitions.united(old.snapshots, copy.snapshots))
             new = replace(new, lacks_snapshots=not await self._define_snapshots(guest))
         else:
             new = definitions.with_snapshots(new, copy.snapshots)
@@ -105,7 +107,10 @@ class Recorder:
         self.suspicious.discard(guest.uuid)
         if is_same and new.obstacle and not self._has_datastores(guest):
             return None  # The mount has just failed, which must not keep the guest from starting elsewhere.
-        return new if copy.live or new.disks != old.disks else replace(new, backing=old.backing)
+        # The same chain of a stopped guest keeps its times, so that a commit that was not recorded is still noticed.
+        has_same_files = (new.disks, new.backing.keys()) == (old.disks, old.backing.keys())
+        has_same_files |= new.disks == old.disks and bool(new.obstacle)  # The chain may not have been readable.
+        return replace(new, backing=old.backing) if has_same_files and not copy.live else new
 
     async def _define_snapshots(self, guest: Guest) -> bool:
         if guest.uuid not in self.migrating:
@@ -146,12 +151,22 @@ class Recorder:
             return
         texts, known = [copy.stored.xml], guest.definition
         if not (definitions.is_recorded(copy.snapshots, known) or definitions.is_part(copy.snapshots, known.snapshots)):
-            own = definitions.unpack(copy.snapshots)
-            texts += [*own.snapshots.values(), *own.checkpoints.values()]
+            texts.append(definitions.text_of(copy.snapshots))
         if texts[1:] or not definitions.is_recorded(copy.stored.xml, known):
             self._ledger.keep_edit(guest.uuid, definitions.digest("".join(texts)), "".join(texts))
         await self._hypervisor.undefine(guest.uuid, copy)
         log.info("the definition of %r is removed here, because it belongs to another host", name)
+
+    async def leave_snapshots(self, guest: Guest) -> list[str]:
+        """Defines the snapshots of a guest whose record is about to be removed. If libvirt refuses one, they are kept
+        in a file, and a sentence about that is returned."""
+        try:
+            await self._hypervisor.define_snapshots(guest.uuid, guest.definition.snapshots)
+        except corral.ClusterError as error:
+            text = guest.definition.xml + definitions.text_of(guest.definition.snapshots)
+            self._ledger.keep_edit(guest.uuid, definitions.digest(text), text)
+            return [f"its snapshots are kept in a file that `corral health` names, because {error}"]
+        return []
 
     async def install(self, guest: Guest, domains: Mapping[str, Domain]) -> None:
         """Defines a guest from its record, in place of a copy that this host may have. Raises ClusterError and

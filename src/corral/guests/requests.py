@@ -2,6 +2,7 @@
 
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
+from functools import partial
 from typing import Final, Literal, final
 
 import msgspec
@@ -19,11 +20,22 @@ OVERLAY: Final = ".overlay"
 
 class Request(msgspec.Struct, frozen=True):
     """A request about the guest `name`. `check` and `protect` get its definition in `xml`. `node` is the destination of
-    a migration, or 0 if the service chooses one. `protect` changes the rules `apart` and `hosts` unless they are
-    None."""
+    a migration, or 0 if the service chooses one. `protect` and `rules` change `priority`, and also `apart` and `hosts`
+    unless they are None."""
 
     verb: Literal[
-        "find", "check", "protect", "unprotect", "start", "stop", "migrate", "drain", "stay", "snapshot", "merge"
+        "find",
+        "check",
+        "protect",
+        "unprotect",
+        "start",
+        "stop",
+        "migrate",
+        "drain",
+        "stay",
+        "rules",
+        "snapshot",
+        "merge",
     ]
     name: str = ""
     xml: str = ""
@@ -39,6 +51,12 @@ class Reply(msgspec.Struct, frozen=True):
     error: str = ""
     xml: str = ""
     is_active: bool = False
+
+
+def _configured(request: Request, guest: Guest) -> Guest:
+    apart = guest.apart if request.apart is None else request.apart
+    hosts = guest.hosts if request.hosts is None else request.hosts
+    return replace(guest, priority=request.priority, apart=apart, hosts=hosts)
 
 
 @final
@@ -93,25 +111,21 @@ class Requests:
         lines = [found.obstacle, *(await self._service.checker.lacks([found]))[found.uuid][0]]
         if not found.datastores:
             lines.append("it has no disk on a datastore")
-        others = {uuid: guest.name for uuid, guest in self._service.records.guests.items()}
-        others |= {uuid: domain.name for uuid, domain in (await self._hypervisor.domains()).items()}
-        if any(name == found.name and uuid != found.uuid for uuid, name in others.items()):
-            lines.append("another guest has the same name")
+        if any(each.name == found.name and each.uuid != found.uuid for each in self._service.records.guests.values()):
+            lines.append("another protected guest has the same name")
         return Reply([line for line in lines if line])
 
     async def _protect(self, request: Request) -> Reply:
-        """Creates the record, or changes its priority and its rules. If the guest is active, the next step adds its
-        runner."""
-
-        def configured(guest: Guest) -> Guest:
-            apart = guest.apart if request.apart is None else request.apart
-            hosts = guest.hosts if request.hosts is None else request.hosts
-            return replace(guest, priority=request.priority, apart=apart, hosts=hosts)
-
+        """Creates the record, or changes its settings. If the guest is active, the next step adds its runner."""
         found = await self._examine(definitions.parse(request.xml))
-        if not await self._store.replace(found.uuid, None, configured(Guest(found, self._service.me.node))):
-            await self._service.change(found.uuid, configured)
+        if not await self._store.replace(found.uuid, None, _configured(request, Guest(found, self._service.me.node))):
+            await self._service.change(found.uuid, partial(_configured, request))
         await self._service.peers.notify()
+        return Reply()
+
+    async def _rules(self, request: Request) -> Reply:
+        """Changes the settings of a protected guest. That also works while its host is down."""
+        await self._service.change((await self._guest(request.name)).uuid, partial(_configured, request))
         return Reply()
 
     async def _unprotect(self, request: Request) -> Reply:
@@ -129,7 +143,7 @@ class Requests:
                     await self._service.recorder.install(guest, domains)
                     lines.append(f"its last known definition is on {self._service.label(me)} now")
                 if guest.definition.snapshots and (is_foreign or guest.definition.lacks_snapshots):
-                    await self._hypervisor.define_snapshots(guest.uuid, guest.definition.snapshots)
+                    lines += await self._service.recorder.leave_snapshots(guest)
                 lines += [f"it may still run on {self._service.label(each.node)}" for each in guest.runners_beside(me)]
                 if not await self._store.replace(guest.uuid, guest, None):
                     raise ClusterError("its state has just changed; try again")

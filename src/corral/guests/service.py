@@ -94,8 +94,9 @@ class Service:
         self.joined.set()
         async with self._tasks as tasks:
             self._publishing = tasks.create_task(self._publish())
-            loops = self._restart(), self._watch_libvirt(), self._watch_mounts(), self.peers.run(answer)
-            for loop in (*loops, self.local.retry_io(), self.checker.watch_guests(), self.checker.watch_hosts()):
+            loops = self._restart(), self._watch_libvirt(), self._watch_mounts(), self._watch_mount_table()
+            checks = self.local.retry_io(), self.checker.watch_guests(), self.checker.watch_hosts()
+            for loop in (*loops, *checks, self.peers.run(answer)):
                 tasks.create_task(loop)
             async for members in changes:
                 self._saw(members)
@@ -184,6 +185,13 @@ class Service:
                     self._stepped.set()
             await asyncio.sleep(BUSY_S)
 
+    async def _watch_mount_table(self) -> None:
+        while True:
+            await asyncio.sleep(STATE_S)
+            if self.local.needs_mounts():
+                with suppress(corral.ClusterError):
+                    await self._look(self.local.find_mounts)
+
     async def _look(self, observe: Callable[[], Awaitable[None]]) -> None:
         """Observes a part of this host, and lets the engine take a step if that has changed anything."""
         before = self.me, self.local.promise.ends_after
@@ -237,7 +245,7 @@ class Service:
             if fence.proof in OFF_PROOFS:
                 self._off[fence.node] = max(fence.incarnation, self._off.get(fence.node, 0))
         is_current = host.has_lease and members.active and self._members.active and members.epoch == self._members.epoch
-        if await self._judge_halted(records, fences, is_current=is_current):
+        if await self._judge_halted(records, read_at, fences, is_current=is_current):
             return True
         me = replace(self._host(error=""), testimony=seen.testimony)
         facts = Facts(
@@ -267,14 +275,18 @@ class Service:
         if any(entry.boot == boot for entry in entries.values()):
             await self.local.wait_guarded()
 
-    async def _judge_halted(self, records: Records, fences: Sequence[corral.Fenced], *, is_current: bool) -> bool:
+    async def _judge_halted(
+        self, records: Records, read_at: float, fences: Sequence[corral.Fenced], *, is_current: bool
+    ) -> bool:
         """Kills each halted guest that another host may have started, and confirms the others (GUEST-7). The
         confirmation writes the record, so that a late change by another host fails. Returns whether it has written."""
         me, has_written = self._members.me, False
         for uuid, name in self.local.promise.halted.items():
             guest, entry = records.guests.get(uuid), self.local.entries.get(uuid)
-            if uuid in records.damaged or entry is None or self.machine.clock() < entry.since + CONFIRMED_S:
+            if uuid in records.damaged or entry is None:
                 continue
+            if read_at < max(entry.since, self.local.confirmations.get(uuid, entry.since)) + CONFIRMED_S:
+                continue  # These records may be older than its start, or the keeper is about to continue it.
             own = None if guest is None else guest.runner_on(me)
             if guest is None or own is None or own.boot != self.machine.boot:
                 self.local.kill(name, "another host may have started it")

@@ -174,8 +174,8 @@ class Store:
         return {each.uuid: images.misplaced(each, places) for each in definitions}
 
     @_for_checks
-    def missing_media(self, definitions: Sequence[Definition]) -> dict[str, list[str]]:
-        return {each.uuid: images.missing_media(each.xml) for each in definitions}
+    def unshared_media(self, definitions: Sequence[Definition], places: Mapping[str, str]) -> dict[str, str]:
+        return {each.uuid: images.unshared_medium(each.xml, places) for each in definitions}
 
     @_for_checks
     def look_suspicious(self, definitions: Sequence[Definition], in_use: Collection[str]) -> set[str]:

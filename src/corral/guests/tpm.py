@@ -18,6 +18,7 @@ from corral.guests.definition import TPM, TPM_STATE
 from corral.guests.qemu import status_of
 from corral.guests.records import Definition
 
+QEMU_CONF: Final = Path("/etc/libvirt/qemu.conf")
 KNOWS_SHARED: Final = 10_009_000  # libvirt has the setting shared_filesystems from this version on.
 STARTS_TPM_LATE: Final = 7_002_000  # From this version on, the QEMU of a destination starts its TPM only at the end.
 
@@ -26,6 +27,13 @@ STARTS_TPM_LATE: Final = 7_002_000  # From this version on, the QEMU of a destin
 def _can_pass_lock() -> bool:
     with suppress(OSError, subprocess.SubprocessError):
         return b"cmdarg-migration" in subprocess.check_output(["swtpm", "socket", "--print-capabilities"], timeout=30)
+    return False
+
+
+def _is_listed() -> bool:
+    with suppress(OSError):
+        lines = QEMU_CONF.read_text(errors="replace").split("\n")
+        return any(f'"{TPM_STATE}' in line.partition("#")[0] for line in lines)
     return False
 
 
@@ -44,8 +52,10 @@ def obstacle(live: Definition, libvirt_version: int, qemu_version: int) -> str:
             "libvirt does not know that the state of its TPM is shared; use libvirt 10.9 or later, add "
             f"{path} to shared_filesystems in qemu.conf, and stop and start the guest"
         )
-    if libvirt_version >= KNOWS_SHARED and os.path.realpath(path) != TPM_STATE:
-        return f"its TPM needs swtpm 0.8 or later, or else its state in a bind mount on {TPM_STATE}"
+    if libvirt_version >= KNOWS_SHARED and (os.path.realpath(path) != TPM_STATE or _is_listed()):
+        return (
+            f"its TPM needs swtpm 0.8 or later, or else a bind mount on {TPM_STATE} that is not in shared_filesystems"
+        )
     return "its TPM needs QEMU 7.2 or later" * (qemu_version < STARTS_TPM_LATE)
 
 

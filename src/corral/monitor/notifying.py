@@ -4,11 +4,10 @@ import asyncio
 import logging
 import os
 import signal
-import tempfile
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from typing import Any, Final, final
+from typing import Any, BinaryIO, Final, final
 
 import msgspec
 
@@ -32,11 +31,16 @@ ERROR_MAX: Final = 300
 log = logging.getLogger("corral.notify")
 
 
+def _in_memory() -> BinaryIO:
+    """Returns a file that needs no disk, because a notice may be about a full one."""
+    return open(os.memfd_create("notice"), "w+b")
+
+
 async def run_program(program: Sequence[str], snapshot: Snapshot, document: Mapping[str, Any]) -> str:
     """Gives a notice to the program as one line of JSON on its standard input. Returns its failure, or ""."""
     origin = {"cluster": snapshot.membership.cluster, "node": snapshot.name_of(snapshot.asked), "at": int(time.time())}
     try:
-        with tempfile.TemporaryFile() as given, tempfile.TemporaryFile() as errors:
+        with _in_memory() as given, _in_memory() as errors:
             given.write(msgspec.json.encode({**document, **origin}) + b"\n")
             given.seek(0)
             process = await asyncio.create_subprocess_exec(

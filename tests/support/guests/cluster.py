@@ -164,7 +164,7 @@ class Store:
     async def all_misplaced(self, definitions, places):
         return {}
 
-    async def missing_media(self, definitions):
+    async def unshared_media(self, definitions, places):
         return {}
 
     async def look_suspicious(self, definitions, in_use):
@@ -215,6 +215,12 @@ class Ledger:
 
     def edits(self):
         return sorted(self._host.edits)
+
+    def confirmations(self):
+        return self._host.confirmations
+
+    def set_confirmations(self, times):
+        self._host.confirmations = dict(times)
 
     def promise(self):
         return self._host.promise or Promise(problem="its watchdog is not tested yet")

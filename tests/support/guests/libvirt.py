@@ -164,6 +164,8 @@ class Libvirt:
 
     async def define_snapshots(self, uuid, packed):
         domain, wanted = self._find(uuid), definition.unpack(packed)
+        if not self.host.takes_snapshots:
+            raise ClusterError("libvirt reports: unsupported configuration")
         domain.snapshots, domain.checkpoints = (
             wanted.snapshots | domain.snapshots,
             wanted.checkpoints | domain.checkpoints,

@@ -7,7 +7,7 @@ from itertools import product
 from msgspec.structs import replace
 
 from corral import ClusterError
-from corral.guests.records import CANNOT_START, KEPT_EDIT, Wanted
+from corral.guests.records import CANNOT_SEND, CANNOT_START, KEPT_EDIT, Wanted
 from tests.support.guests import faults
 from tests.support.guests.libvirt import CD, SECRET
 
@@ -264,7 +264,7 @@ async def a_host_that_shuts_down_hands_its_guest_over(world):
     await runs_within(world, "bound", 70, not_on=1)
     assert (world.records["g"].restarts, world.records["g"].returns_to, world.hosts[1].is_on) == ((), 1, False)
     assert nodes_of(world, "g")
-    assert world.records["bound"].restarts
+    assert (len(world.records["bound"].restarts) > 0, world.records["bound"].returns_to) == (True, 1)
 
 
 async def a_host_shuts_down_without_its_libvirt(world):
@@ -445,7 +445,9 @@ async def guests_of_a_group_avoid_each_other(world):
         await world.add_guest(f"dc{node}", node, apart="dc")
     with faults.power_lost(world, world.hosts[1]):
         await runs_within(world, "dc1", 15)
-        assert nodes_of(world, "dc1") == [3], "GUEST-8"
+        with faults.qemu_crashes(world, world.hosts[world.records["dc1"].home]):
+            await asyncio.sleep(10)
+        assert {node for _, uuid, node in world.starts[3:]} == {3}, "GUEST-8"
     await asyncio.sleep(30)
     await world.hosts[1].request("drain")
     await world.hosts[3].request("migrate", "dc1")
@@ -499,6 +501,72 @@ async def an_edit_during_a_migration_is_kept(world):
     world.check_marks()
 
 
+async def an_arriving_guest_gets_no_snapshot(world):
+    """Its source has ended, so the destination is its only runner."""
+    await world.add_guest("g", 1)
+    migration = asyncio.create_task(world.hosts[1].request("migrate", "g", node=2))
+    while not world.records["g"].runner_on(2):  # noqa: ASYNC110
+        await asyncio.sleep(0.01)
+    with faults.qemu_crashes(world, world.hosts[1]):
+        await asyncio.sleep(1)
+    for request in (world.hosts[2].request("snapshot", "g"), migration):
+        with suppress(ClusterError):
+            await request
+        if world.records["g"].definition.obstacle:
+            world.hosts[2].power_off()
+    await runs_within(world, "g", 60)
+
+
+async def a_guest_continues_although_the_local_disk_is_full(world):
+    await world.add_guest("g", 1)
+    with faults.without(world.hosts[1], "has_space"):
+        with faults.switch_reboots(world, None):
+            await asyncio.sleep(90)
+        await runs_within(world, "g", 10)
+
+
+async def an_isolated_host_can_shut_down(world):
+    await world.add_guest("g", 1)
+    with faults.isolated(world, world.hosts[1]):
+        await asyncio.sleep(70)
+        world.hosts[1].stop_keeper(with_host=True)
+        await asyncio.sleep(310)
+        assert (world.hosts[1].keeper.promise.halted, world.hosts[1].service.local.active()) == ({}, [])
+
+
+async def a_rule_can_be_lifted_while_its_host_is_down(world):
+    await world.add_guest("g", 1, hosts=(1,))
+    world.hosts[1].power_off()
+    await stays_off(world, "g")
+    await world.hosts[2].request("rules", "g", hosts=())
+    await runs_within(world, "g", 5)
+
+
+async def a_failed_return_can_be_repeated(world):
+    await world.add_guest("g", 1, devices=SECRET)
+    await world.hosts[1].request("drain")
+    await asyncio.sleep(130)
+    with faults.secret_lost(world, world.hosts[1]), suppress(ClusterError):
+        await world.executing("g")[0].request("migrate", "g", node=1)
+    assert (world.records["g"].returns_to, nodes_of(world, "g")) == (1, [2])
+
+
+async def a_snapshot_that_libvirt_refuses_blocks_nothing(world):
+    await world.add_guest("g", 1)
+    await faults.virsh(world.hosts[1], "change", "g", "snapshot")
+    with faults.without(world.hosts[2], "takes_snapshots"):
+        await world.hosts[1].request("migrate", "g", node=2)
+        await faults.virsh(world.hosts[2], "change", "g", "checkpoint")
+        await asyncio.sleep(10)
+        assert "unsupported" in world.hosts[2].service.me.finding("g", CANNOT_SEND)
+        await world.hosts[2].request("migrate", "g", node=3)
+        await asyncio.sleep(10)
+        world.check_marks()
+        await world.hosts[3].request("migrate", "g", node=2)
+        await world.hosts[2].request("unprotect", "g")
+    assert all(mark in "".join(world.hosts[2].edits.values()) for mark in world.marks), "GUEST-9"
+
+
 async def an_old_copy_never_becomes_the_valid_one(world):
     await world.add_guest("g", 1)
     old = world.records["g"].definition.xml
@@ -539,7 +607,9 @@ BY_POWER = (
     an_overcommitted_host_restarts_its_guest, a_host_that_lacks_a_secret_is_named_and_tried_last,
     guests_of_a_group_avoid_each_other, a_guest_keeps_to_its_hosts, a_host_dies_during_a_backup,
     an_edit_that_was_not_recorded_is_kept, a_drain_takes_stopped_guests_and_snapshots_along,
-    an_edit_during_a_migration_is_kept, an_old_copy_never_becomes_the_valid_one,
+    an_edit_during_a_migration_is_kept, an_old_copy_never_becomes_the_valid_one, an_arriving_guest_gets_no_snapshot,
+    a_rule_can_be_lifted_while_its_host_is_down, a_failed_return_can_be_repeated,
+    a_snapshot_that_libvirt_refuses_blocks_nothing,
 )  # fmt: skip
 BY_KEYS = (
     an_isolated_host_halts_its_guest_first,
@@ -568,6 +638,8 @@ BY_KEYS = (
     a_stop_without_the_datastore_leaves_the_keeper,
     a_halted_guest_is_not_recorded_as_running,
     a_start_waits_for_the_watchdog,
+    a_guest_continues_although_the_local_disk_is_full,
+    an_isolated_host_can_shut_down,
 )
 BY_BOTH = (a_second_fence_method_needs_a_watchdog,)  # fmt: skip
 

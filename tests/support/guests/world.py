@@ -41,6 +41,7 @@ class Host:
         self.world, self.node = world, node
         self.is_on = self.has_corrald = self.has_key = False
         self.has_network = self.has_lun = self.has_space = self.kills = self.has_secret = self.has_watchdog = True
+        self.takes_snapshots = True
         self.boots = self.incarnation = self.failures = self.cd_failures = 0
         self.entries, self._stored, self.edits, self.protected, self.isos = {}, {}, {}, None, "working"
         self.libvirt = self.service = self.service_process = self.keeper = self.keeper_process = self.port = None
@@ -54,6 +55,7 @@ class Host:
         world = self.world
         self.clock = Clock(virtual=world.scheduler.now, ppm=world.rng.randint(-2000, 2000))
         self.is_on, self.boots, self.mount, self.promise, self.status = True, self.boots + 1, "waiting", None, None
+        self.confirmations = {}
         self.offset = world.rng.choice((0, 0, -1e5, 1e5))  # Its time of day is wrong by so much.
         self.libvirt = Libvirt(self, self._stored)
         self.start_corrald()

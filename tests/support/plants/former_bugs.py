@@ -3,7 +3,6 @@
 from typing import NamedTuple
 
 from corral.dlm.recovery import Recovery
-from corral.guests.requests import Requests
 from tests.support.engines import keys_pair
 from tests.support.gfs.quotas import QuotaWork
 from tests.support.plants.source import rewrite
@@ -24,11 +23,6 @@ class Bug(NamedTuple):
 
 BUGS = {
     "awaited_values_are_not_reported": Bug("DLM-9", Recovery, "_send_locks", "self._send_awaited()", "()"),
-    "an_arriving_guest_gets_a_snapshot": Bug(
-        "GUEST-2: .* stays suspended", Requests, "_suspended",
-        "[(each.node, each.is_up) for each in guest.runners] != [(me, True)]",
-        "not guest.runner_on(me) or guest.runners_beside(me)",
-    ),
     # These two were bugs of a checker and of a workload.
     "allowed_writers_count_as_fenced": Bug("FENCE-14", keys_pair.Host, "go_alone", "pair.barred.discard(self.me)", "0"),
     "a_full_quota_counts_as_a_failure": Bug(

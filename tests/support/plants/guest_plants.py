@@ -98,7 +98,8 @@ PLANTS = (
         stories.a_halted_guest_that_is_continued_is_killed,
     ),
     Plant(
-        "a_lease_continues_a_guest", "GUEST-1", Keeper, "_halt_or_resume", "uuid in earlier or", "",
+        "a_lease_continues_a_guest", "GUEST-1", Keeper, "_halt_or_resume", "(uuid in earlier or is_isolated)",
+        "is_isolated",
         stories.a_halted_guest_is_not_recorded_as_running,
     ),
     Plant(
@@ -109,6 +110,11 @@ PLANTS = (
     Plant(
         "a_start_needs_no_watchdog", "GUEST-2", Admission, "_record", "await service.local.wait_guarded()", "pass",
         stories.a_start_waits_for_the_watchdog,
+    ),
+    Plant(
+        "an_arriving_guest_gets_a_snapshot", "GUEST-2", Requests, "_suspended",
+        "[(each.node, each.is_up) for each in guest.runners] != [(me, True)]",
+        "not guest.runner_on(me) or guest.runners_beside(me)", stories.an_arriving_guest_gets_no_snapshot,
     ),
     Plant(
         "stopped_guests_stay_on_a_drained_host", "GUEST-4", Mover, "drain", "elif stopped and", "elif False and",

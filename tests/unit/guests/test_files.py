@@ -210,7 +210,8 @@ def test_the_files_of_a_backup_and_a_missing_medium_keep_no_guest_off(tmp_path):
     assert images.examine(recorded, places, ()).obstacle == ""
     assert images.doubt(images.confirmed(guest, ()), ()) == ""
     assert not images.look_suspicious([recorded], ())
-    assert images.missing_media(guest.xml) == [*definition.optional_media(guest.xml)] == [f"{tmp_path}/cd"]
+    assert [*definition.optional_media(guest.xml)] == [f"{tmp_path}/cd"]
+    assert f"{tmp_path}/cd is missing" in images.unshared_medium(guest.xml, places)
     os.unlink(scratch)
     assert images.examine(recorded, places, ()).backups == ()
     (tmp_path / "web").unlink()
