@@ -110,9 +110,20 @@ def _bind_mounts(mountpoint: str) -> list[str]:
     return [absolute(each.mountpoint) for each in bound if PurePath(each.device).is_relative_to(mountpoint)]
 
 
-def _run_for_each(command: str, places: Iterable[str]) -> None:
-    for place in places:
-        Here().run(f"{command} {shlex.quote(place)}", seconds=MOUNT_SECONDS)
+def _bind_again(mountpoint: str) -> None:
+    """Makes the bind mounts of a mount that are missing, or that still show a dead mount which it has replaced."""
+    if (source := mounted_at(mountpoint)) is None:
+        return
+    for place in _bind_mounts(mountpoint):
+        if (bound := mounted_at(place)) is None or bound.device != source.device:
+            _unbind(place)
+            Here().run(f"mount {shlex.quote(place)}", seconds=MOUNT_SECONDS)
+
+
+def _unbind(place: str) -> None:
+    """Removes a bind mount. A file that is open there keeps the mount in use, and fails its unmount."""
+    if mounted_at(place) is not None:
+        Here().run(f"umount --lazy {shlex.quote(place)}", seconds=MOUNT_SECONDS)
 
 
 def unmount(socket: str, *, force: bool) -> list[str]:
@@ -129,7 +140,8 @@ def unmount(socket: str, *, force: bool) -> list[str]:
     errors = []
     for mount in own:
         try:
-            _run_for_each("umount --lazy", filter(mounted_at, _bind_mounts(mount.mountpoint)))
+            for place in _bind_mounts(mount.mountpoint):
+                _unbind(place)
             if mounted_at(mount.mountpoint) is not None:
                 unmount_and_wait(Path(mount.mountpoint), said.append, force=force)
         except ClusterError as error:
@@ -159,8 +171,8 @@ def remount(socket: str, mount: Callable[[Share], None], skip: Collection[str] =
     wanted = [*(each for each in noted if each.mountpoint in listed or not each.in_fstab), *lines]
     missing = {each.mountpoint: each for each in wanted if each.mountpoint not in served and each.device not in skip}
     refuse(mount_all(mount, missing.values()))
-    binds = (place for each in (*served, *missing) for place in _bind_mounts(each))
-    _run_for_each("mount", (place for place in binds if mounted_at(place) is None))
+    for mountpoint in (*served, *missing):
+        _bind_again(mountpoint)
     note_of(socket).unlink(missing_ok=True)
     return [f"{mountpoint} is mounted" for mountpoint in missing]
 
