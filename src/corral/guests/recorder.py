@@ -59,6 +59,7 @@ class Recorder:
         """Returns the definitions that this host should record (GUEST-4)."""
         guests = (guest for uuid, guest in records.guests.items() if uuid not in self.busy and seen.testimony)
         own = {guest.uuid: guest for guest in guests if _is_own(guest, me, seen)}
+        self.suspicious.intersection_update(own)
         self._errors, found, unchanged = {}, {}, []
         with suppress(corral.ClusterError, OSError):
             async with asyncio.timeout(LIMIT_S):
@@ -73,6 +74,8 @@ class Recorder:
                 if unchanged:
                     found |= {each.uuid: each for each in await self._store.refreshed(unchanged)}
                 for guest in (each for uuid, each in own.items() if uuid not in names):
+                    if self._hypervisor.is_defined(guest.name):
+                        continue  # An operator has just defined it anew (GUEST-9).
                     found[guest.uuid] = replace(guest.definition, lacks_snapshots=bool(guest.definition.snapshots))
                     with self._reporting(guest, CANNOT_START, "it cannot be defined"):
                         await self._hypervisor.define(guest.definition.xml)

@@ -194,18 +194,14 @@ class Service:
 
     async def _look(self, observe: Callable[[], Awaitable[None]]) -> None:
         """Observes a part of this host, and lets the engine take a step if that has changed anything."""
-        before = self.me, self.local.promise.ends_after
+        before = self.me, self.local.promise.ends_after, self.store.mountpoint
         await observe()
         if self.local.state.standby:
             self.drains_until = 0  # The host takes guests again as soon as it is resumed.
         mount = self.local.mounts.get(self.machine.datastore)
         is_used = mount is not None and (not self.local.state.standby or self.local.entries)
-        earlier, self.store.mountpoint = self.store.mountpoint, mount.path if mount and is_used else None
-        if (*before, earlier) != (
-            self.me,
-            self.local.promise.ends_after,
-            self.store.mountpoint,
-        ) or self.recorder.suspicious:
+        self.store.mountpoint = mount.path if mount and is_used else None
+        if before != (self.me, self.local.promise.ends_after, self.store.mountpoint) or self.recorder.suspicious:
             self._due.set()
 
     # -- the steps of the engine
