@@ -24,6 +24,7 @@ from corral.gfs.ops.glimpses import Glimpses
 from corral.gfs.space.families import Families
 
 SUFFIXES: Final = (b".raw", b".qcow2", b".img", b".vmdk")
+SNAPSHOTS: Final = ".raw.snapshots/"  # deploy/CorralPlugin.pm keeps the snapshots of an image in such a directory.
 ENTRIES_MAX: Final = 50_000
 DIRECTORIES_MAX: Final = 5_000
 LARGEST: Final = 10
@@ -62,9 +63,11 @@ class Inventories:
                 images[place] = image = Image(path.decode(errors="backslashreplace"), *await self._sizes(place, path))
                 public |= {image.path} if is_public else set()
         self._headers = {place: header for place, header in self._headers.items() if place in images}
-        largest = nlargest(LARGEST, images.values(), key=lambda image: (image.allocated, image.size))
-        provisioned = sum(image.size for image in images.values())
-        inventory = Inventory(len(images), provisioned, await self._shared(), largest, self._is_whole)
+        # No guest writes a snapshot, so it counts only for the shared space.
+        disks = [image for image in images.values() if SNAPSHOTS not in image.path]
+        largest = nlargest(LARGEST, disks, key=lambda image: (image.allocated, image.size))
+        provisioned = sum(image.size for image in disks)
+        inventory = Inventory(len(disks), provisioned, await self._shared(), largest, self._is_whole)
         return inventory, public & {image.path for image in largest}
 
     async def _search(self) -> AsyncIterator[tuple[bytes, Place, bool]]:
