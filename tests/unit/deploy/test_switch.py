@@ -174,3 +174,32 @@ def test_a_disk_without_room_is_found_before_the_first_change(tmp_path: Path, mo
     assert upgrade.lack_of_room(Here("alpha"), str(tmp_path)) == ""
     monkeypatch.setattr(packages, "NEEDED", 1 << 50)
     assert "MiB free; make room for" in upgrade.lack_of_room(Here("alpha"), str(tmp_path))
+
+
+@pytest.mark.parametrize("is_unit_broken", [False, True])
+def test_the_return_of_a_package_starts_corrald_before_systemd_reloads(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_unit_broken: bool
+) -> None:
+    """A reload waits for the mounts, and these wait for corrald. Only a unit that does not work is worth that."""
+    calls: list[str] = []
+
+    def run(*argv: object) -> str:
+        calls.extend(word for word in ("daemon-reload", "restart corrald") if word in " ".join(map(str, argv)))
+        return ""
+
+    monkeypatch.setattr(switch, "run", run)
+    monkeypatch.setattr(switch, "listener", lambda _: int(calls.count("restart corrald") > is_unit_broken))
+    monkeypatch.setattr(switch, "RETURN_SECONDS", 0)
+    monkeypatch.setattr(switch, "servers", list)
+    monkeypatch.setattr(switch, "kill", lambda _: None)
+    order = switch.Order(str(tmp_path), "socket", "one", "install", "listing", 60)
+    (tmp_path / "order").write_text(json.dumps(order._asdict()))
+    (tmp_path / "way-back").touch()
+    worker = switch.Worker(tmp_path, 0)
+    worker.daemon = switch.Daemon(0, "ended", ["python3", "corrald"], "", [])
+    worker.go_back("planted")
+    assert calls == ["restart corrald", "daemon-reload"] * (1 + is_unit_broken)
+    assert list(switch.records(tmp_path / "events")) == [
+        ["note", "the new version has failed to start: planted"],
+        ["returned", "planted"],
+    ]

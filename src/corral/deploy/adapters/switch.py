@@ -428,10 +428,16 @@ class Worker:
             shutil.rmtree(ready, ignore_errors=True)
         if self.order.listing:
             run("tar", "-xPf", self.former / "outside.tar")
-            if not self.daemon.log:
-                with suppress(Refused):
-                    run("systemctl", "daemon-reload")
-                    run("systemctl", "--no-block", "try-restart", *SERVICES)
+
+    def reload_units(self) -> bool:
+        """Gives systemd the restored units of a package, and returns whether there are any. systemd looks at each mount
+        point of /etc/fstab for that. So it does nothing else for 90 s if a mount waits for corrald."""
+        if not self.order.listing or self.daemon.log:
+            return False
+        with suppress(Refused):
+            run("systemctl", "daemon-reload")
+            run("systemctl", "--no-block", "try-restart", *SERVICES)
+        return True
 
     def undo(self) -> str:
         """Takes an installation back before corrald has ended, and returns a sentence about the result."""
@@ -439,6 +445,7 @@ class Worker:
             self.enter("installed")
             return "corrald goes on, but install a version that works before it restarts"
         self.restore()
+        self.reload_units()
         self.sync()
         self.enter("")
         return "The former version is installed again, and corrald has not ended"
@@ -565,6 +572,7 @@ class Worker:
 
     def end_return(self) -> None:
         """It runs when the corrald of the failed version has ended, which would undo the work of the script."""
+        self.reload_units()
         try:
             run("sh", "-c", self.order.after_return)
         except Refused as error:
@@ -589,8 +597,17 @@ class Worker:
                 kill(self.daemon.pid)
                 wait_until(lambda: not program_of(self.daemon.pid), 5)
             self.start_daemon()
-        if not wait_until(lambda: listener(path) and not self.waiting(), RETURN_SECONDS):
-            raise Refused("`corral health` and the log of corrald show why")
+        if self.comes_back():
+            return
+        if not listener(path) and self.reload_units():  # The unit of the failed version may be the cause.
+            if not listener(path):
+                self.start_daemon()
+            if self.comes_back():
+                return
+        raise Refused("`corral health` and the log of corrald show why")
+
+    def comes_back(self) -> bool:
+        return wait_until(lambda: listener(self.order.socket) and not self.waiting(), RETURN_SECONDS)
 
     def start_daemon(self) -> None:
         if not self.daemon.log:
