@@ -101,13 +101,10 @@ class Repair:
             prefix = "the result: " * bool(attempt)
             before = self.findings.count
             journals = await (self._replay(self.repaired, prefix) if attempt else self._first_replay())
-            before, after_replay = before + journals.unclean, self.findings.count
+            before += journals.unclean
             await self._pass(journals, before, prefix, is_first=not attempt)
             if self.findings.count == before:
                 return
-            if journals.unclean and self.findings.count > after_replay:
-                message = "a journal was in use; if the damage has hit its newest commits too, their changes are lost"
-                self.findings.add_unnamed("journal", 0, message)
         raise Unrepairable("the check of the repaired filesystem has found errors; report this with `corral gfs dump`")
 
     async def _first_replay(self) -> Journals:
@@ -230,10 +227,14 @@ class Repair:
             self._begin_again(journals, count)
 
     async def _pass(self, journals: Journals, before: int, prefix: str, *, is_first: bool) -> None:
+        after_replay = self.findings.count
         (survey, system, groups, _, settlement), orphans = await self._find_files(journals, prefix, is_first=is_first)
         located = self.superblock
         settled = await settlement.run(journals, orphans, Device(self._means.world, self._disk), before)
-        await settle_superblock(survey, located)
+        if journals.unclean and self.findings.count > after_replay:
+            message = "a journal was in use; if the damage has hit its newest commits too, their changes are lost"
+            self.findings.add_unnamed("journal", 0, message)
+        await settle_superblock(survey, located)  # A crash explains a copy that differs, so that is no such damage.
         self._keep_data(survey)
         self.superblock = survey.superblock
         self.fresh.extend(settled.fresh)
