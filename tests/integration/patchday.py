@@ -122,7 +122,6 @@ def all_hosts_lose_network_and_lun(hosts):
     until("the halt", lambda: all("T" in states_of(pid) for pid in pids), 60)
     used = [*map(ticks_of, pids)]
     time.sleep(began + OUTAGE_SECONDS - time.monotonic())
-    print([*map(states_of, pids)])
     assert [*map(ticks_of, pids)] == used
     for node in NODES:
         hosts.reconnect(node)

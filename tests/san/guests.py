@@ -2,7 +2,6 @@
 
 The guest has only its firmware, because a QEMU in a kernel in user mode is too slow for Linux."""
 
-import json
 import time
 
 from tests.san.stage import Stage
@@ -19,13 +18,12 @@ XML = f"""\
 
 
 def protect(stage: Stage) -> None:
-    """Follows the manual, unless an earlier scenario has done that."""
+    """Protects a guest, unless an earlier scenario has done that. `corral init` has started the service."""
     rig = stage.rig
     if rig.attempt(1, "corral guest list | grep ^web").status == 0:
         return
     assert "lost=kill,grace=50" in rig.run(1, "cat /etc/fstab")
-    name = json.loads(rig.run(1, "corral datastore list --json"))["datastores"][0]["name"]
-    rig.run_on_nodes(f"systemctl enable --now corral-guests@{name}; sync --file-system /etc")
+    rig.run_on_nodes("systemctl is-enabled corral-guests@lun1; sync --file-system /etc")
     rig.run(1, f'truncate -s 1M {mountpoint(1)}/web.raw; echo "{XML}" | virsh define /dev/stdin; virsh start web', 300)
     wait_for("the protection", lambda: rig.attempt(1, "corral guest protect web").status == 0, 400, pause=5)
 
@@ -39,7 +37,7 @@ def running_on(stage: Stage, *nodes: int) -> dict[int, str]:
 def host_of(stage: Stage) -> int:
     protect(stage)
     stage.corral.wait_for_words(1, "guest list", "^web +running")
-    stage.rig.run(1, "corral guest stop --force web; corral guest start web", 300)  # It gets all attempts again.
+    stage.rig.run(1, "corral guest stop --force web; corral guest start web", 300)  # Its next start has no pause.
     (node,) = running_on(stage)
     return node
 
@@ -74,20 +72,21 @@ def _heal(stage: Stage, node: int) -> None:
 
 
 def isolated(stage: Stage) -> None:
-    """GUEST-1: the host kills its guest, and is not reset."""
+    """GUEST-1: the host halts its guest, is not reset, and kills the guest when it is back."""
     old = host_of(stage)
     stage.may_fail(old)
     began = _isolate(stage, old)
-    wait_for("the end of the guest", lambda: not running_on(stage, old), 120, pause=1)
-    stage.notes.append(f"its host has killed the guest after {time.time() - began:.0f} s")
+    wait_for("the halt of the guest", lambda: not running_on(stage, old), 120, pause=1)
+    stage.notes.append(f"its host has halted the guest after {time.time() - began:.0f} s")
     assert 55 < time.time() - began < 85
     assert not running_on(stage)
     restarts_elsewhere(stage, old, began)
     _heal(stage, old)
+    assert not stage.rig.attempt(old, "pgrep qemu-system").output
 
 
 def keeper_hangs(stage: Stage) -> None:
-    """GUEST-6: softdog resets an isolated host whose keeper cannot kill."""
+    """GUEST-6: softdog resets an isolated host whose keeper cannot halt its guest."""
     old = host_of(stage)
     stage.may_reset(old)
     before, began = stage.rig.resets(old), _isolate(stage, old)
@@ -101,7 +100,7 @@ def keeper_hangs(stage: Stage) -> None:
 
 
 def outages(stage: Stage) -> None:
-    """GUEST-6: an outage of only the network, or of only the array, ends no guest."""
+    """GUEST-7: an outage of only the network, or of only the array, ends no guest."""
     host_of(stage)
     before = running_on(stage)
     stage.cut(*stage.nodes)
@@ -113,6 +112,23 @@ def outages(stage: Stage) -> None:
     stage.rig.thaw(TARGET)
     stage.recover()
     assert running_on(stage) == before
+
+
+def switch_reboots(stage: Stage) -> None:
+    """GUEST-7: all hosts lose network and array, and the service is stopped meanwhile. The guest continues."""
+    host_of(stage)
+    before, began = running_on(stage), time.time()
+    (node,) = before
+    stage.rig.freeze(TARGET)
+    stage.cut(*stage.nodes)
+    wait_for("the halt of the guest", lambda: not running_on(stage), 90, pause=1)
+    stage.rig.run(node, f"systemctl stop {UNIT}", 60)
+    time.sleep(max(20, began + 120 - time.time()))
+    stage.heal()
+    stage.rig.thaw(TARGET)
+    wait_for("the same QEMU", lambda: running_on(stage) == before, 120, pause=1)
+    wait_for("the end of the keeper", lambda: stage.rig.attempt(node, "pgrep --full 'guest serv[e]'").status, 60)
+    stage.rig.run(node, "systemctl start corral-guests@lun1")
 
 
 def paths_lost(stage: Stage) -> None:
@@ -133,7 +149,7 @@ def restarts(stage: Stage) -> None:
     stage.rig.run(node, f"systemctl stop {UNIT}", 120)
     stage.expect_words(node, "health", "GUEST_NOT_PROTECTED: .* is stopped on")
     time.sleep(20)
-    stage.rig.run(node, "systemctl start $(basename /etc/systemd/system/multi-user.target.wants/corral-guests@*)")
+    stage.rig.run(node, "systemctl start corral-guests@lun1")
     stage.recover()
     stage.rig.run(node, f"systemctl kill --kill-whom=main --signal=KILL {UNIT}")
     time.sleep(30)
@@ -141,12 +157,15 @@ def restarts(stage: Stage) -> None:
 
 
 def reboot(stage: Stage) -> None:
-    """A host that shuts down hands its guest over. This one ignores the power button, so that takes two minutes."""
+    """A host that shuts down migrates its guest through ssh, and `corral node resume` brings that back."""
     old = host_of(stage)
     stage.may_reset(old)
     before = stage.rig.resets(old)
     stage.rig.run(old, "systemd-run --on-active=1 systemctl reboot")
     wait_for("the guest on another host", lambda: running_on(stage, *stage.nodes - {old}), 300, pause=1)
-    stage.expect_words(min(stage.nodes - {old}), "guest list --json", "was shut down")
     wait_for("the reboot", lambda: stage.rig.resets(old) > before, 300)
     stage.rig.wait_booted(old)
+    stage.recover()
+    assert "was shut down" not in stage.rig.run(old, "corral guest list --json")
+    assert "the guest web is back" in stage.rig.run(old, f"corral node resume {old} 2>&1", 300)
+    assert stage.rig.run(old, "virsh domstate --reason web").strip() == "running (migrated)"

@@ -22,7 +22,7 @@ import corral
 
 PREFIX: Final = "/opt/corral"
 PROGRAM: Final = "#!{prefix}/bin/python\nimport sys\nfrom {module} import {function}\nsys.exit({function}())\n"
-# The machine has only libvirt's programs, without its units and its user.
+# The machine has only the programs of libvirt, without its units and its user. Migrations log in with ssh.
 LIBVIRT: Final = """
 useradd --system --user-group libvirt-qemu
 printf '%s\\n' 'user = "root"' 'group = "root"' 'stdio_handler = "file"' 'security_driver = "none"' \\
@@ -30,6 +30,7 @@ printf '%s\\n' 'user = "root"' 'group = "root"' 'stdio_handler = "file"' 'securi
 echo 'auth_unix_rw = "none"' > /etc/libvirt/libvirtd.conf
 printf '%s\\n' '[Unit]' After=dbus.service '[Service]' Type=notify ExecStart=libvirtd KillMode=process \\
     'ExecReload=kill -HUP $MAINPID' > /etc/systemd/system/libvirtd.service
+printf '%s\\n' 'IdentityFile /rig/operator-key' 'UserKnownHostsFile /rig/known-hosts' > /etc/ssh/ssh_config.d/rig.conf
 systemctl add-wants multi-user.target libvirtd
 systemctl start libvirtd
 """
