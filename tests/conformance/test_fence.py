@@ -113,7 +113,7 @@ def test_simulated_processes(check: Check) -> None:
 # --- a program of the FenceAgentAPI ----------------------------------------------------------------------------------
 
 SWITCH = f"""#!{sys.executable} -S
-import pathlib, sys, time
+import os, pathlib, sys, time
 asked = dict(line.rstrip().split("=", 1) for line in sys.stdin)
 action = asked["action"]
 if action == "metadata":
@@ -133,7 +133,9 @@ if state == "fails":
     sys.exit("the switch does not answer")
 if action == "status":
     sys.exit(0 if state == "on" else 2)
-plug.write_text(action)
+new = plug.with_name(str(os.getpid()))
+new.write_text(action)
+new.replace(plug)
 """
 
 
