@@ -89,8 +89,9 @@ class Recorder:
         old = guest.definition
         if (new := definitions.to_record(old, copy)) is None:
             return None
-        if new.disks == old.disks and any(each.is_incoming for each in guest.runners_beside(me)):
-            return None  # The migration may bring an earlier definition, which would replace this one (GUEST-9).
+        is_leaving = guest.starter not in (0, me) or any(each.is_incoming for each in guest.runners_beside(me))
+        if new.disks == old.disks and is_leaving:
+            return None  # The next home may have an earlier definition, which would replace this one (GUEST-9).
         is_admitted = guest.home == me or guest.runner_on(me)
         if copy.live and (copy.stored is None or (not is_admitted and new.xml == copy.live.xml)):
             await self._hypervisor.define(new.xml)  # The stored definition is missing, or may have former disks.

@@ -501,6 +501,19 @@ async def an_edit_during_a_migration_is_kept(world):
     world.check_marks()
 
 
+async def an_edit_during_a_start_elsewhere_is_kept(world):
+    await world.add_guest("g", 1, devices=SECRET)
+    with faults.secret_lost(world, world.hosts[1]), faults.qemu_crashes(world, world.hosts[1]):
+        while world.records["g"].starter in (0, 1):  # noqa: ASYNC110
+            await asyncio.sleep(0.001)
+        with faults.libvirt_hangs(world, world.hosts[world.records["g"].starter]):
+            await faults.virsh(world.hosts[1], "change", "g", "edit")
+            await asyncio.sleep(3)
+        await runs_within(world, "g", 15)
+    await asyncio.sleep(10)
+    world.check_marks()
+
+
 async def an_arriving_guest_gets_no_snapshot(world):
     """Its source has ended, so the destination is its only runner."""
     await world.add_guest("g", 1)
@@ -609,7 +622,7 @@ BY_POWER = (
     an_edit_that_was_not_recorded_is_kept, a_drain_takes_stopped_guests_and_snapshots_along,
     an_edit_during_a_migration_is_kept, an_old_copy_never_becomes_the_valid_one, an_arriving_guest_gets_no_snapshot,
     a_rule_can_be_lifted_while_its_host_is_down, a_failed_return_can_be_repeated,
-    a_snapshot_that_libvirt_refuses_blocks_nothing,
+    a_snapshot_that_libvirt_refuses_blocks_nothing, an_edit_during_a_start_elsewhere_is_kept,
 )  # fmt: skip
 BY_KEYS = (
     an_isolated_host_halts_its_guest_first,

@@ -145,8 +145,12 @@ PLANTS = (
         stories.an_edit_that_was_not_recorded_is_kept,
     ),
     Plant(
-        "the_source_records_a_late_edit", "GUEST-9", Recorder, "_changed", "new.disks == old.disks and any",
-        "False and any", stories.an_edit_during_a_migration_is_kept,
+        "the_source_records_a_late_edit", "GUEST-9", Recorder, "_changed", "or any(each.is_incoming",
+        "or any(False", stories.an_edit_during_a_migration_is_kept,
+    ),
+    Plant(
+        "the_home_records_a_late_edit", "GUEST-9", Recorder, "_changed", "guest.starter not in (0, me) or ", "",
+        stories.an_edit_during_a_start_elsewhere_is_kept,
     ),
     Plant(
         "an_old_copy_awaits_its_guest", "GUEST-9", Admission, "_expect", "while service",
