@@ -22,7 +22,7 @@ from msgspec.structs import replace
 import corral
 from corral.guests.ledger import Entry, Ledger, Promise
 from corral.guests.qemu import Qemus
-from corral.guests.records import OFF_PROOFS
+from corral.guests.records import needs_watchdog
 
 ISOLATION_S: Final = 60
 WATCHDOG: Final = "/dev/watchdog"
@@ -74,7 +74,7 @@ class Keeper:
     def _learn(self, asked_at: float, host: corral.HostState) -> None:
         """Notes the last contact with the cluster, and whether this host needs a watchdog and has one."""
         promise = self.promise = replace(self.promise, contact=max(self.promise.contact, asked_at - host.isolated))
-        if not promise.ends_after and set(host.proofs) <= set(OFF_PROOFS):
+        if not promise.ends_after and not needs_watchdog(host.proofs):
             self.promise = replace(promise, can_arm=False, problem="")
         elif not promise.ends_after and "waited" in host.proofs and not self._device:
             self.promise = replace(promise, can_arm=False, problem=TAKEN)

@@ -13,7 +13,7 @@ import corral
 from corral.guests.hypervisor import Hypervisor
 from corral.guests.ledger import Entry, Ledger
 from corral.guests.qemu import Qemus
-from corral.guests.records import OFF_PROOFS, PAUSED, Domain, End, Finding, Records, Testimony
+from corral.guests.records import PAUSED, Domain, End, Finding, Records, Testimony, needs_watchdog
 
 LIBVIRT_S: Final = 15  # libvirt counts as hanging after this time.
 GRACE_SHARE: Final = 5 / 6  # A planned restart may take this share of the time after which the keeper halts guests.
@@ -127,7 +127,7 @@ class LocalHost:
     def problems(self) -> Iterator[str]:
         """Yields the reasons why this host cannot run protected guests."""
         yield from filter(None, (self.lack_of(self._machine.datastore), self._libvirt_problem))
-        if not (self.promise.ends_after or self.promise.can_arm or set(self.state.proofs) <= set(OFF_PROOFS)):
+        if needs_watchdog(self.state.proofs) and not (self.promise.ends_after or self.promise.can_arm):
             yield f"not all of its fence methods switch it off, and {self.promise.problem or 'it has no watchdog'}"
 
     def findings(self) -> Iterator[Finding]:

@@ -1,5 +1,6 @@
 """The record of a protected guest, and the announcement of a host (docs/internals/design/guests.md)."""
 
+from collections.abc import Collection
 from enum import StrEnum
 from typing import Annotated, Final, NamedTuple
 
@@ -10,6 +11,11 @@ OFF_PROOFS: Final = ("powered", "manual")  # A fence with one of these proofs ha
 PRIORITY_MAX: Final = 100
 VERSION: Final = 2  # A service of version 1 lacks GUEST_RULES, and drops the newer fields when it rewrites a record.
 TEXT_MAX: Final = 500
+
+
+def needs_watchdog(proofs: Collection[str]) -> bool:
+    """Returns whether one of the fence methods of a host, which give these proofs, would leave its guests running."""
+    return not set(proofs) <= set(OFF_PROOFS)
 
 
 class Wanted(StrEnum):

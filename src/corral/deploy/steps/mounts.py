@@ -61,10 +61,10 @@ def follow(socket: str, only: DatastoreConfig | None = None) -> list[str]:
         shares = [Share(each.name, each.device, each.mountpoint) for each in wanted if not each.stopped]
         errors += member.mount_all(_mount, shares)
     refuse(errors)
-    has_changed = platform.libvirt and platform.libvirt.changes_owners and any(each.guests for each in wanted)
-    of_guests = platforms.warnings({"this host": platform}) if has_changed else ()
-    has_libvirt = platform.libvirt and any(each.guests for each in wanted) and not config.node(node).standby
-    of_service = protection.set_up(socket, config, node, is_asked=only is not None) if has_libvirt else ()
+    libvirt = platform.libvirt if any(each.guests for each in wanted) else None
+    of_guests = platforms.warnings({"this host": platform}) if libvirt and libvirt.changes_owners else ()
+    runs_guests = libvirt and not config.node(node).standby
+    of_service = protection.set_up(socket, config, node, is_asked=only is not None) if runs_guests else ()
     return [*of_guests, *boot.warnings(wanted), *of_service]
 
 

@@ -16,7 +16,7 @@ from corral.config.schema import ClusterConfig
 from corral.deploy.adapters.shell import Failed, Here, last_line
 from corral.deploy.waiting import steady_snapshot
 from corral.guests.hook import STATE
-from corral.guests.records import OFF_PROOFS
+from corral.guests.records import needs_watchdog
 from corral.ipc.answers import HOST
 from corral.monitor.guests import PAGE, guests_in
 from corral.real.watchdog import why_unusable
@@ -60,10 +60,10 @@ def _enable(socket: str, datastore: str) -> str:
     from corral.guests.hypervisor import load_libvirt
     from corral.guests.keeper import TAKEN
 
-    unit, proofs = shlex.quote(f"corral-guests@{datastore}"), set(answer_to(HOST, socket).proofs)
+    unit, proofs = shlex.quote(f"corral-guests@{datastore}"), answer_to(HOST, socket).proofs
     try:
         load_libvirt()
-        if reason := "" if proofs <= set(OFF_PROOFS) else TAKEN if "waited" in proofs else why_unusable():
+        if needs_watchdog(proofs) and (reason := TAKEN if "waited" in proofs else why_unusable()):
             raise ClusterError(reason)
         Here().run(f"systemctl enable --quiet --now --no-block {unit}", seconds=SECONDS)
     except ClusterError as error:
