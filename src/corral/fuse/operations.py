@@ -137,7 +137,7 @@ class FuseOperations:
         return b""
 
     async def _sync_by_open(self, node: int, head: p.Head, flags: int) -> None:
-        """Syncs a file or directory before the command `sync` opens it (FUSE-36)."""
+        """Treats an open by the command `sync` as an fsync, so that the command reports lost writes (FUSE-36)."""
         refuse_second_open(self._ledger, node, head[6], flags)
         try:
             await (self.fsync(node, head, (0, 0)) if head[1] == p.OPEN else self.fsyncdir(node, head, (0, 0)))

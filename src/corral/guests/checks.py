@@ -64,7 +64,8 @@ def all_know_rules(hosts: Mapping[int, Host]) -> bool:
 
 @final
 class Checker:
-    """Runs the checks. `scene` returns None while this host cannot read the records."""
+    """Checks whether this host could start, receive and send each protected guest. `scene` returns None while this host
+    cannot read the records."""
 
     def __init__(
         self,
@@ -167,7 +168,8 @@ class Checker:
         return found
 
     async def watch_hosts(self) -> None:
-        """Tests the connections to the libvirt of the other hosts while there is a guest, until it is cancelled."""
+        """Tests regularly whether this host can connect to the libvirt of each other one, as a migration must. It does
+        so only while the cluster has a protected guest, and runs until it is cancelled."""
         while True:
             scene = self._scene()
             others = (

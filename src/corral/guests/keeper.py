@@ -156,6 +156,7 @@ class Keeper:
             self._watchdog.disarm()
 
     def hand_over(self) -> None:
-        """Closes the watchdog and leaves it running, so that the next keeper can open it."""
+        """Closes the watchdog device without disarming it. The keeper that replaces this one must open it before its
+        timeout, or the host is reset."""
         if self._watchdog is not None:
             self._watchdog.abandon()

@@ -209,7 +209,8 @@ class LocalHost:
         self.entries[uuid] = entry
 
     async def wait_guarded(self) -> None:
-        """Waits after `note_start` until the keeper has armed its watchdog, if it has one. Raises ClusterError."""
+        """Waits until the keeper has armed the watchdog for a guest that `note_start` has added. It returns at once if
+        the keeper has no watchdog, and raises TimedOut after ARM_S."""
         deadline = self._machine.clock() + ARM_S
         while (promise := self._ledger.promise()).can_arm and not promise.ends_after:
             if self._machine.clock() > deadline:
@@ -234,8 +235,9 @@ class LocalHost:
             self._put(uuid, replace(self.entries[uuid], end=end))
 
     def follow(self, records: Records, read_at: float, node: int, active: Collection[str]) -> None:
-        """Removes the entries of guests that are not protected, or whose end is recorded. It also notes which guests
-        are protected, for the time when their records cannot be read."""
+        """Updates the ledger of this host from the records. It removes the entry of each guest that is not protected or
+        has ended. It also stores the UUIDs of all protected guests, which the hook needs while the datastore is
+        away."""
         if self.protected != (protected := {*records.guests, *records.damaged}):
             with suppress(OSError):
                 self._ledger.set_protected(protected)

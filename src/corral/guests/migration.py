@@ -25,7 +25,8 @@ log = logging.getLogger("corral.guests")
 
 @final
 class Mover:
-    """All methods raise ClusterError and OSError, and return a sentence with their result."""
+    """Migrates the guests of this host, and hands stopped ones over. Except for `evacuate`, the public methods return a
+    sentence for the operator, and raise ClusterError or OSError."""
 
     def __init__(self, service: Service) -> None:
         self._service: Final = service

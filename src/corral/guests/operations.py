@@ -148,8 +148,9 @@ class Operations:
             raise corral.ClusterError(f"the guest {name} cannot be protected. {text}")
 
     async def _check(self, name: str, seen: Overview, hosts: list[int], rule: tuple[int, ...]) -> tuple[int, Reply]:
-        """Returns the host that has a guest, and its definition. Raises ClusterError unless all hosts that its rule
-        allows could run it."""
+        """Returns the host on which the guest `name` is defined, and that host's reply with the XML. Raises
+        ClusterError if a host could not run the guest. A `rule` that is not empty names the hosts that must be able
+        to."""
         silent = {node: ["its service corral-guests does not report"] for node in seen.silent}
         self._refuse(name, silent | {node: [seen.hosts[node].host.problem] for node in hosts})
         if len(hosts) < 2:

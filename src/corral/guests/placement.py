@@ -25,7 +25,7 @@ class Placement:
                 self.add(guest, node)
 
     def add(self, guest: Guest, node: int) -> None:
-        """Counts a guest on a host, so that it affects the places of the next ones."""
+        """Reserves the memory of a guest on a host, and notes its group there for the placement of later guests."""
         self._room[node] -= guest.definition.memory
         self._groups[guest.apart, node] += bool(guest.apart)
 

@@ -32,7 +32,7 @@ log = logging.getLogger("corral.notify")
 
 
 def _in_memory() -> BinaryIO:
-    """Returns a file that needs no disk, because a notice may be about a full one."""
+    """Returns a temporary file in memory, so that a notice can be sent while the local disk is full."""
     return open(os.memfd_create("notice"), "w+b")
 
 
@@ -64,8 +64,8 @@ async def run_program(program: Sequence[str], snapshot: Snapshot, document: Mapp
 
 @final
 class Notifying:
-    """The part of one node. It sends a notice only if it has found one due at two looks in a row. So a change that
-    lasts for a moment causes none, and a node that has just become the sender learns what the former one has sent."""
+    """The loop of `corral notify` on one node. It sends a notice only if that was due at two looks in a row. So a brief
+    change causes none, and a node that has just become the sender first learns what the former one has sent."""
 
     def __init__(self, corrald: Askable, program: Sequence[str]) -> None:
         self._corrald: Final = corrald

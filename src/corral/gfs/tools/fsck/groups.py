@@ -154,7 +154,8 @@ class Groups:
         ]
 
     def is_whole(self) -> bool:
-        """Returns whether the walk has missed nothing, and its claims match the sound bitmaps."""
+        """Returns whether the walk through all directories could read every file, and the blocks of these files match
+        each bitmap that is not damaged."""
         survey = self._survey
         return not (survey.is_suspect or survey.missing or survey.blocks.pending or self.differing())
 

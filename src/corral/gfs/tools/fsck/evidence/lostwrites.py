@@ -28,7 +28,8 @@ def _footprint(parts: Parts) -> object:
 
 
 async def _is_newer(history: History, image: Image, dinode: bytes) -> bool:
-    """A dinode that a repair has rebuilt has a low generation, but a later time."""
+    """Returns whether an image in a journal is newer than the dinode on the disk. The times decide too, because a
+    dinode that a repair has rebuilt has a low generation."""
     if not image.is_committed or (image.formal == formal_of(dinode) and image.generation <= generation_of(dinode)):
         return False
     return changed_at(await history.read(image)) >= changed_at(dinode)
