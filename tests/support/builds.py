@@ -14,6 +14,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
@@ -56,6 +57,12 @@ def _built(kind: str, sources: list[str], build: Callable[[str], object], suffix
     return package
 
 
+def _build_wheel(source: str, directory: str, *, pure: bool) -> None:
+    pip = [sys.executable, "-m", "pip", "--quiet", "--disable-pip-version-check"]
+    environment = _environment() | {"CORRAL_PURE": str(int(pure))}
+    subprocess.run([*pip, "wheel", "--no-deps", "--wheel-dir", directory, source], env=environment, check=True)
+
+
 def wheel(*, pure: bool = False) -> Path:
     """Returns a wheel whose engines are compiled, unless `pure` is set or this machine has no C compiler. If the
     Debian package is built already, and for this minor version of Python, its wheel saves a second compilation."""
@@ -72,9 +79,7 @@ def wheel(*, pure: bool = False) -> Path:
             for name in sources:
                 Path(tree, name).parent.mkdir(parents=True, exist_ok=True)
                 shutil.copy2(ROOT / name, Path(tree, name))
-            pip = [sys.executable, "-m", "pip", "--quiet", "--disable-pip-version-check"]
-            environment = _environment() | {"CORRAL_PURE": str(int(pure))}
-            subprocess.run([*pip, "wheel", "--no-deps", "--wheel-dir", directory, tree], env=environment, check=True)
+            _build_wheel(tree, directory, pure=pure)
 
     return _built("pure" if pure else "compiled", sources, build, ".whl")
 
@@ -82,6 +87,21 @@ def wheel(*, pure: bool = False) -> Path:
 def release(commit: str, unpack: Callable[[str], object]) -> Path:
     """Returns the directory `src` of a released commit, which `unpack` writes into a directory."""
     return _built(f"release-{commit}", [], unpack, "src")
+
+
+def released_wheel(commit: str) -> Path:
+    """Returns a wheel in pure Python of a released commit."""
+    return _built(f"wheel-{commit}", [], partial(_build_wheel, f"git+{ROOT.as_uri()}@{commit}", pure=True), ".whl")
+
+
+def library(source: str) -> Path:
+    """Returns the shared library that is compiled from a file of C in the working tree."""
+
+    def build(directory: str) -> None:
+        os.makedirs(directory)
+        subprocess.run(["gcc", "-O2", "-shared", "-fPIC", "-o", f"{directory}/library.so", ROOT / source], check=True)
+
+    return _built(Path(source).stem, [source], build, ".so")
 
 
 def empty_debian(*arguments: str) -> Path:

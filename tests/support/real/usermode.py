@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.support import builds
+
 ROOT = Path(__file__).parents[3]
 KERNEL = "linux.uml"
 MEMORY = "192M"
@@ -25,7 +27,9 @@ def kernel(guest: int) -> list[str]:
     processors = sorted(os.sched_getaffinity(0))
     worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
     processor = processors[(guest + worker) % len(processors)]
-    return ["taskset", "--cpu-list", str(processor), shutil.which(KERNEL, path=PATH) or KERNEL]
+    has_amx = " amx_tile" in Path("/proc/cpuinfo").read_text()
+    preload = ["env", f"LD_PRELOAD={builds.library('tests/support/real/registers.c')}"] if has_amx else []
+    return ["taskset", "--cpu-list", str(processor), *preload, shutil.which(KERNEL, path=PATH) or KERNEL]
 
 
 def _run(command: list[str], directory: Path, seconds: float, **variables: str) -> tuple[int, str]:
