@@ -174,6 +174,33 @@ def snapshots(hosts):
     assert "disk.one" in hosts.virsh(host_of(hosts), "domblklist", NAME)
 
 
+def a_former_definition_is_stored_again(hosts):
+    """GUEST-4"""
+    node, former = host_of(hosts), hosts.directory / "former.xml"
+    former.write_text(hosts.virsh(node, "dumpxml", "--inactive", NAME))
+    hosts.virsh(node, "blockcopy", NAME, "vda", f"{PLACE}/web/disk-copy", "--pivot", "--transient-job")
+    hosts.virsh(node, "define", str(former))
+    (record,) = (hosts.datastore(1) / ".guests").glob("*-*")
+    until("the record of both", lambda: b'"stored_disks":{' in record.read_bytes(), 60)
+    os.kill(old := qemu_of(hosts, node, "web"), signal.SIGKILL)
+    restarted(hosts, old)
+    assert "disk-copy" in hosts.virsh(host_of(hosts), "domblklist", NAME)
+    assert "GUEST_EDIT_KEPT" in health(hosts)
+
+
+def a_guest_that_cannot_return_fails_no_command(hosts):
+    node = host_of(hosts)
+    hosts.corral("node", "standby", str(node))
+    other = host_of(hosts, node)
+    hosts.corral("guest", "protect", NAME, "--hosts", str(other))
+    hosts.corral("node", "resume", str(node))
+    assert hosts.wait_for(NAME, "running").returns_to == node
+    hosts.corral("guest", "protect", NAME, "--hosts", "")
+    hosts.corral("node", "resume", str(node), "--no-return")
+    until("the end of the maintenance", lambda: not hosts.wait_for(NAME, "running").returns_to, 30)
+    assert host_of(hosts) == other
+
+
 def damage_and_a_full_datastore(hosts):
     node, records = host_of(hosts), hosts.datastore(1) / ".guests"
     (record,) = records.glob("*-*")
@@ -230,7 +257,8 @@ def the_dashboard(hosts):
 
 STEPS = (
     refusals, virsh_is_respected, crashes, restarts_end_no_guest, a_stop_does_not_wait_for_the_datastore, snapshots,
-    damage_and_a_full_datastore, a_power_failure_of_all_hosts, the_dashboard,
+    a_former_definition_is_stored_again, a_guest_that_cannot_return_fails_no_command, damage_and_a_full_datastore,
+    a_power_failure_of_all_hosts, the_dashboard,
 )  # fmt: skip
 
 

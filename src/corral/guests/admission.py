@@ -76,7 +76,7 @@ class Admission:
             admitted(guest)  # A refused start must leave no entry, and must not open the images of a running guest.
             if reason := await self._fault_of_files(guest, given, start):
                 raise ClusterError(f"{reason} (docs/workloads/high-availability.md)")
-            service.local.note_start(given.uuid, given.name, now)
+            service.local.note_start(given.uuid, given.name, service.runner(now))
             await service.local.wait_guarded()
         await service.change(given.uuid, admitted)
 

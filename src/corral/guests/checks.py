@@ -7,7 +7,6 @@ opens an image that is in use on another host, because that would take its lock.
 import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
 from typing import Final, NamedTuple, final
 
 from corral import ClusterError
@@ -20,6 +19,7 @@ from corral.guests.records import (
     CANNOT_SEND,
     CANNOT_START,
     TEXT_MAX,
+    UNCHECKED,
     UNREACHED,
     VERSION,
     Copy,
@@ -38,7 +38,7 @@ LOOK_S: Final = 5
 LIMIT_S: Final = 30
 TEXTS_MAX: Final = 100  # A host reports so many different reasons, so that its status stays small.
 TOO_MANY: Final = "it has too many snapshots and checkpoints for its record; delete some"
-MORE: Final = "the host has too many reasons to report them all; `corral guest protect` prints this one"
+MORE: Final = "the host has too many reasons to report them all; remove the others to see this one"
 
 
 class Scene(NamedTuple):
@@ -84,20 +84,24 @@ class Checker:
         self._scene: Final = scene
         self._guests: dict[str, Judgement] = {}
         self._of_guests: tuple[Finding, ...] = ()
+        self._failure: tuple[Finding, ...] = ()
         self._ways: dict[int, Judgement] = {}
 
     @property
     def findings(self) -> tuple[Finding, ...]:
         ways = (Finding(*reason, node=node) for node, each in self._ways.items() for reason in each.reasons.items())
-        return *self._of_guests, *ways
+        return *self._of_guests, *self._failure, *ways
 
     async def watch_guests(self) -> None:
         """Checks the guests until it is cancelled."""
         while True:
-            if scene := self._scene():
-                with suppress(ClusterError, OSError):  # The host reports a libvirt or a datastore that fails.
+            try:
+                if scene := self._scene():
                     async with asyncio.timeout(LIMIT_S):
                         await self._check_guests(scene)
+                self._failure = ()
+            except (ClusterError, OSError) as error:
+                self._failure = (Finding(UNCHECKED, str(error)[:TEXT_MAX] or "libvirt or a datastore does not answer"),)
             await asyncio.sleep(LOOK_S)
 
     async def _check_guests(self, scene: Scene) -> None:

@@ -39,6 +39,11 @@ class File(NamedTuple):
     is_qcow2: bool = False
     is_medium: bool = False
 
+    @property
+    def must_exist(self) -> bool:
+        """Returns whether a start fails without this file. libvirt creates an NVRAM and the state of a TPM."""
+        return not self.is_medium and self.role not in ("NVRAM", TPM)
+
 
 class Needs(NamedTuple):
     """The things that a host must have for a guest, beside its files. `machine` has the emulator, the architecture, the
@@ -244,10 +249,12 @@ def to_record(old: Definition, copy: Copy) -> Definition | None:
         return None
     disks = {*new.disks.values()}
     beside = {each for each in copy.backups if dirname(each) in map(dirname, disks)}
+    recorded, stored_disks = old.recorded if new.xml == old.xml else _after(old.xml, old.recorded), None
+    if stored and stored.disks != new.disks:  # Its edits are not in the record any more (GUEST-9).
+        recorded, stored_disks = tuple(filter(digest(stored.xml).__ne__, recorded)), stored.disks
     return replace(
         new, cpu=live.cpu if live else "", snapshots=old.snapshots, lacks_snapshots=False,
-        backups=tuple(sorted({*old.backups, *beside} - disks)),
-        recorded=old.recorded if new.xml == old.xml else _after(old.xml, old.recorded),
+        backups=tuple(sorted({*old.backups, *beside} - disks)), recorded=recorded, stored_disks=stored_disks,
     )  # fmt: skip
 
 

@@ -205,6 +205,8 @@ class Restarter:
                 return f"it may still run on {host}, which has no watchdog and is not known to be off"
             if runner.is_up:
                 return f"it may still run on {host}, whose service corral-guests has not reported"
+            if self._lasted(facts, "launch", guest.uuid, runner.since) >= ORDER_S:
+                return f"its QEMU has been starting on {host} for more than {ORDER_S} s; see the log of libvirt there"
         if guest.runners or guest.starter:
             return ""
         if guest.definition.obstacle:

@@ -31,6 +31,15 @@ REASONS.update({7: End.STOPPED, 8: End.CRASHED})
 DETAILS: Final = {0: End.STOPPED, 1: End.STOPPED, 2: End.CRASHED, 3: End.MIGRATED, 4: End.STOPPED, 5: End.CRASHED}
 DETAILS.update({6: End.STOPPED})
 NOT_UP: Final = (0, 2, 11, 12, 13)  # A paused guest with one of these reasons starts or migrates.
+# A guest stays in these pairs of virDomainState and reason until an operator acts.
+PAUSES: Final = {
+    (3, 0): "QEMU has paused it for a cause that only its log shows",
+    (3, 6): "its own watchdog has paused it",
+    (3, 10): "its operating system has crashed",
+    (3, 13): "its post-copy migration has failed",
+    (3, 14): "an operation of libvirt has failed to continue it",
+    (6, 1): "its operating system has crashed",
+}
 KEEP_TPM: Final = 1 << 6  # A libvirt before 8.9 refuses this flag, and so keeps the definition.
 DISK_ERRORS: Final = {1: "a request of its disk {} has failed", 2: "there is no space for its disk {}"}
 MIGRATES_VIRTIOFS: Final = 10_005_000  # From this version on, only libvirt knows whether a shared directory migrates.
@@ -152,8 +161,8 @@ class Hypervisor:
                 with suppress(self._libvirt.libvirtError):  # A transient guest may be gone already.
                     memory[uuid, domain.ID()] = self._memory.get((uuid, domain.ID())) or domain.maxMemory() << 10
                 is_up = state != self._libvirt.VIR_DOMAIN_PAUSED or reason not in NOT_UP
-                size = memory.get((uuid, domain.ID()), 0)
-                found[uuid] = Domain(domain.name(), None, is_up, size, self._has_io_error(state, reason))
+                size, pause = memory.get((uuid, domain.ID()), 0), PAUSES.get((state, reason), "")
+                found[uuid] = Domain(domain.name(), None, is_up, size, self._has_io_error(state, reason), pause)
         self._memory = memory
         self._definitions = {uuid: each for uuid, each in self._definitions.items() if uuid in found}
         self._signalled.intersection_update(found)

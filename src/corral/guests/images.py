@@ -60,11 +60,12 @@ def examine(definition: Definition, places: Mapping[str, str], in_use: Collectio
     each mount point to its datastore, and `in_use` has the disks of the other protected guests."""
     datastores, obstacles = set(), [definition.obstacle]
     backing: dict[str, int] = {}
-    for role, path, is_qcow2, is_medium in definitions.files(definition.xml):
+    for file in definitions.files(definition.xml):
+        role, path, is_qcow2, is_medium = file
         if is_medium and not os.path.exists(path):
             continue
         try:
-            if path in definition.disks.values():
+            if file.must_exist and _datastore_of(os.path.realpath(path), places):
                 os.stat(path)
             below = list(_chain(path)) if is_qcow2 else []
             backing |= {each: _durable_time(each) for each in below}
@@ -101,29 +102,33 @@ def unshared_medium(xml: str, places: Mapping[str, str]) -> str:
     return ""
 
 
-def look_suspicious(recorded: Iterable[Definition], in_use: Collection[str]) -> set[str]:
-    """Returns the UUIDs of the guests whose files should be examined again. One of their images is missing, or a new
-    overlay has a name that libvirt would give it. This opens no other file, because it may be in use on another
-    host."""
+def look_suspicious(recorded: Iterable[Definition], in_use: Collection[str], earlier: dict[str, set[str]]) -> set[str]:
+    """Returns the UUIDs of the guests whose files should be examined again, because one is missing or a disk has a new
+    overlay. `earlier` has the files that lay beside each disk at the last call, and is updated.
+
+    Any file may be in use on another host. So this opens only those that have appeared since the last call, or that
+    have a name which libvirt would give to an overlay."""
 
     @cache
-    def by_stem(directory: str) -> dict[str, list[str]]:
-        found: dict[str, list[str]] = {}
-        for name in os.listdir(directory):
-            found.setdefault(name.partition(".")[0], []).append(os.path.join(directory, name))
-        return found
+    def others_in(directory: str) -> set[str]:
+        return {os.path.join(directory, name) for name in os.listdir(directory)}.difference(in_use)
+
+    def has_overlay(disk: str, backups: Collection[str]) -> bool:
+        directory, name = os.path.split(disk)
+        others, stem = others_in(directory), os.path.join(directory, name.partition(".")[0]) + "."
+        known, earlier[disk] = earlier.get(disk, others), others
+        likely = (each for each in others if (each not in known or each.startswith(stem)) and each not in backups)
+        return disk in map(backing_file, filter(os.path.isfile, likely))
 
     def is_sound(definition: Definition) -> bool:
         with suppress(OSError):
-            for disk in definition.disks.values():
-                directory, name = os.path.split(disk)
-                beside = by_stem(directory).get(name.partition(".")[0], [])
-                others = (each for each in beside if each not in in_use and each not in definition.backups)
-                if disk not in beside or disk in map(backing_file, filter(os.path.isfile, others)):
-                    return False
-            return all(map(os.path.exists, definition.backing))
+            needed = (each.path for each in definitions.files(definition.xml) if each.must_exist)
+            is_whole = all(map(os.path.exists, (*needed, *definition.backing)))
+            return is_whole and not any(has_overlay(disk, definition.backups) for disk in definition.disks.values())
         return False
 
+    for disk in earlier.keys() - in_use:
+        del earlier[disk]
     return {each.uuid for each in recorded if not is_sound(each)}
 
 

@@ -114,13 +114,15 @@ class Keeper:
     def _open(self) -> None:
         if self._clock() < self._open_at:
             return
+        # A watchdog that an earlier keeper has left armed must be fed, even if the option names another one now.
+        device = (self.promise.device if self.promise.ends_after else "") or self._device or WATCHDOG
         try:
-            self._watchdog = self._open_watchdog(self._device or WATCHDOG, self._isolation // 4)
+            self._watchdog = self._open_watchdog(device, self._isolation // 4)
         except corral.ClusterError as error:
             self._open_at = self._clock() + OPEN_AGAIN_S
             self._publish(replace(self.promise, can_arm=False, problem=str(error)))
         else:
-            self.promise = replace(self.promise, can_arm=True, problem="")
+            self.promise = replace(self.promise, can_arm=True, problem="", device=device)
 
     def _halt_or_resume(self, entries: Mapping[str, Entry]) -> None:
         """Keeps each guest halted that another host may soon start (GUEST-6). The start of a guest and its confirmation

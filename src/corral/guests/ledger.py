@@ -20,13 +20,15 @@ SETTLED_S: Final = 1  # Two changes of a directory within a shorter time may lea
 
 
 class Entry(msgspec.Struct, frozen=True):
-    """A guest that may run here. This host has written its record at the time `since` or later."""
+    """A guest that may run here. This host has written its record at the time `since` or later, and its corrald had
+    this `incarnation` then."""
 
     name: str
     boot: str
     since: float
     devices: tuple[str, ...] = ()  # A keeper without GUEST_RULES ignores an entry that lacks this field.
     end: End | None = None
+    incarnation: int = 0
 
     def may_run(self, boot: str) -> bool:
         return self.boot == boot and not self.end
@@ -38,13 +40,14 @@ class Promise(msgspec.Struct, frozen=True):
     cause.
 
     `contact` is the last time at which this host was certainly not isolated. `halted` has the name of each guest that
-    the keeper has halted, by UUID."""
+    the keeper has halted, by UUID. `device` is the watchdog that it has opened last."""
 
     ends_after: float = 0
     contact: float = 0
     problem: str = ""
     can_arm: bool = False
     halted: dict[str, str] = {}
+    device: str = ""
 
 
 @final

@@ -13,14 +13,14 @@ import corral
 from corral.guests.hypervisor import Hypervisor
 from corral.guests.ledger import Entry, Ledger
 from corral.guests.qemu import Qemus
-from corral.guests.records import PAUSED, Domain, End, Finding, Records, Testimony, needs_watchdog
+from corral.guests.records import PAUSED, Domain, End, Finding, Records, Runner, Testimony, needs_watchdog
 
 LIBVIRT_S: Final = 15  # libvirt counts as hanging after this time.
 GRACE_SHARE: Final = 5 / 6  # A planned restart may take this share of the time after which the keeper halts guests.
 ARM_S: Final = 10  # A start waits at most this long for the keeper.
 RETRY_IO_S: Final = 10
 EVACUATION_S: Final = 300
-HALTED: Final = "its host has lost the cluster and its disks, and lets it continue when it has written its record"
+HALTED: Final = "its host has lost the cluster network and the LUN, and has halted it until the record can be written"
 
 log = logging.getLogger("corral.guests")
 
@@ -136,6 +136,8 @@ class LocalHost:
             yield Finding(PAUSED, HALTED, tuple(sorted(self.promise.halted.values())))
         for name, error in self._io_errors.items():
             yield Finding(PAUSED, f"{error}, and it continues when that cause is removed", (name,))
+        for domain in (each for uuid, each in self.seen.domains.items() if each.pause and uuid in self.entries):
+            yield Finding(PAUSED, f"{domain.pause}; use `virsh resume`, or stop and start it", (domain.name,))
 
     async def observe(self) -> Observation:
         began, entries = self._machine.clock(), dict(self.entries)
@@ -202,10 +204,10 @@ class LocalHost:
 
     # -- the ledger
 
-    def note_start(self, uuid: str, name: str, since: float) -> None:
+    def note_start(self, uuid: str, name: str, runner: Runner) -> None:
         """Notes in the ledger that a guest may run here. Raises OSError if that fails, because the keeper could not
         halt a guest without this entry."""
-        self._ledger.put(uuid, entry := Entry(name, self._machine.boot, since))
+        self._ledger.put(uuid, entry := Entry(name, runner.boot, runner.since, incarnation=runner.incarnation))
         self.entries[uuid] = entry
 
     async def wait_guarded(self) -> None:
@@ -245,6 +247,7 @@ class LocalHost:
         for uuid, entry in list(self.entries.items()):
             guest = records.guests.get(uuid)
             is_needed = uuid in records.damaged or (guest is not None and (guest.runner_on(node) or uuid in active))
+            is_needed = is_needed or uuid in self.promise.halted  # Without its entry, the keeper would continue it.
             if not is_needed and (entry.since < read_at or entry.boot != self._machine.boot):
                 self._put(uuid, None)
 

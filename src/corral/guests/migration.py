@@ -2,7 +2,7 @@
 
 import asyncio
 import logging
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Final, final
 
@@ -32,6 +32,8 @@ class Mover:
         self._service: Final = service
         self._hypervisor: Final = service.hypervisor
         self._draining: tuple[str, asyncio.Task[str]] | None = None
+        self._stuck: Final[dict[str, str]] = {}  # The present drain could not move these guests, for these reasons.
+        self._asked_at = 0.0
 
     async def migrate(self, guest: Guest, node: int = 0, *, returns: bool = False, seconds: float = JOB_S) -> str:
         """Migrates a guest live to `node`, or with 0 to the best host that works. With `returns`, its record notes that
@@ -143,31 +145,53 @@ class Mover:
         return f"the definition of the stopped guest {guest.name} has left {service.label(me)}"
 
     async def drain(self) -> str:
-        """Moves one guest, and returns "" if none is left. A long migration takes several calls."""
-        service, me = self._service, self._service.me.node
-        service.drains_until = service.machine.clock() + DRAIN_S
+        """Moves one guest, and returns "" if none is left. A long migration takes several calls. If guests cannot
+        move, it first moves all others, and then raises ClusterError."""
+        service, now = self._service, self._service.machine.clock()
+        if now > self._asked_at + DRAIN_S:  # The results of an interrupted drain are outdated.
+            self._stuck.clear()
+            if self._draining and self._draining[1].done():
+                self._draining = None
+        self._asked_at, service.drains_until = now, now + DRAIN_S
         await service.peers.notify()
-        if self._draining is None:
-            can_read = service.local.entries or service.me.has_records
-            guests = list((await service.store.read()).guests.values()) if can_read else []
-            running = [guest for guest in guests if guest.runner_on(me)]
-            stopped = [guest for guest in guests if _can_be_handed_over(guest, me)]
-            if running:
-                guest = max(running, key=_urgency)
-                self._draining = guest.name, asyncio.create_task(self.migrate(guest, returns=True))
-            elif stopped and all_know_rules(service.peers.hosts):
-                self._draining = stopped[0].name, asyncio.create_task(self.hand_over(stopped[0]))
-            else:
-                return ""
-        name, move = self._draining
-        if not (await asyncio.wait([move], timeout=SETTLE_S))[0]:
-            return f"the guest {name} is still migrating"
-        self._draining = None
-        try:
+        if self._draining is None and (guest := await self._next_to_drain()):
+            self._draining = guest.name, asyncio.create_task(self._move_away(guest))
+        if self._draining is not None:
+            name, move = self._draining
+            if not (await asyncio.wait([move], timeout=SETTLE_S))[0]:
+                return f"the guest {name} is still migrating"
+            self._draining = None
             return move.result()
-        except ClusterError as error:
+        if reasons := ". ".join(self._stuck.values()):
+            self._stuck.clear()
             service.drains_until = 0
-            raise ClusterError(f"the guest {name} cannot migrate: {error}") from None
+            raise ClusterError(reasons)
+        return ""
+
+    async def _next_to_drain(self) -> Guest | None:
+        service, me = self._service, self._service.me.node
+        if not (service.local.entries or service.me.has_records):
+            return None
+        guests = [each for uuid, each in (await service.store.read()).guests.items() if uuid not in self._stuck]
+        if running := [guest for guest in guests if guest.runner_on(me)]:
+            return min(running, key=_order)
+        stopped = (guest for guest in guests if _can_be_handed_over(guest, me))
+        return next(stopped, None) if all_know_rules(service.peers.hosts) else None
+
+    async def _move_away(self, guest: Guest) -> str:
+        """Takes the next step that moves a guest off this host, and returns a sentence about it, also if it fails."""
+        service, own = self._service, guest.runner_on(self._service.me.node)
+        try:
+            if own is None:
+                return await self.hand_over(guest)
+            if own.is_up:
+                return await self.migrate(guest, returns=True)
+            if not await service.settled(guest.uuid, lambda it: own not in it.runners, JOB_S):
+                raise ClusterError("its start on this host does not end")
+            return f"the guest {guest.name} was just arriving, or starting"
+        except ClusterError as error:
+            self._stuck[guest.uuid] = f"the guest {guest.name} cannot migrate: {error}"
+            return self._stuck[guest.uuid]
 
     async def evacuate(self) -> None:
         """Empties a host that shuts down. Its guests migrate one after the other while there is time, and each one that
@@ -176,7 +200,7 @@ class Mover:
         service.is_leaving, now = True, service.machine.clock()
         migrations_end = now + seconds - min(SHUTDOWN_S, seconds / 2)
         known = (service.records.guests.get(uuid) for uuid in service.local.active() if service.me.has_records)
-        guests = sorted((each for each in known if each and each.wanted is Wanted.ON), key=_urgency, reverse=True)
+        guests = sorted((each for each in known if each and each.wanted is Wanted.ON), key=_order)
         waiting = {guest.uuid for guest in guests}
 
         async def migrate_all() -> None:
@@ -185,9 +209,10 @@ class Mover:
                     for guest in guests:
                         with suppress(ClusterError, OSError):  # A guest that must shut down returns too.
                             await service.change(guest.uuid, lambda it: replace(it, returns_to=self._origin(it)))
-                    for guest in guests:
+                    for index, guest in enumerate(guests):
                         try:
-                            await self.migrate(guest, returns=True, seconds=migrations_end - service.machine.clock())
+                            left = migrations_end - service.machine.clock()
+                            await self.migrate(guest, returns=True, seconds=left * _share_of_first(guests[index:]))
                         except (ClusterError, OSError) as error:
                             log.warning(
                                 "the guest %r is shut down, because it cannot migrate: %r", guest.name, str(error)
@@ -201,8 +226,14 @@ class Mover:
             migrations.cancel()
 
 
-def _urgency(guest: Guest) -> tuple[int, int]:
-    return guest.priority, guest.definition.memory
+def _order(guest: Guest) -> tuple[int, int]:
+    return -guest.priority, guest.definition.memory
+
+
+def _share_of_first(guests: Sequence[Guest]) -> float:
+    """Returns the part of the remaining time that the first of these guests may use, because its migration may never
+    finish. That is its part of their memory, and at least a half."""
+    return max(0.5, guests[0].definition.memory / max(1, sum(each.definition.memory for each in guests)))
 
 
 def _can_be_handed_over(guest: Guest, me: int) -> bool:

@@ -4,7 +4,7 @@ GUEST-8  A guest starts only on the hosts that its rule allows. It shares a host
          if no other host can run it.
 """
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable
 from typing import Final, final
 
@@ -20,6 +20,10 @@ class Placement:
         self._hosts: Final = {host.node: host for host in hosts if host.takes_guests}
         self._room: Final = {node: host.memory for node, host in self._hosts.items()}
         self._groups: Final[Counter[tuple[str, int]]] = Counter()
+        self._faults: Final[defaultdict[tuple[int, str], set[str]]] = defaultdict(set)
+        for node, host in self._hosts.items():
+            for finding in host.findings:
+                self._faults[node, finding.kind].update(finding.guests)
         for guest in guests:
             for node in self._hosts.keys() & {guest.starter, *(runner.node for runner in guest.runners)}:
                 self.add(guest, node)
@@ -34,9 +38,8 @@ class Placement:
         the guest has failed comes last, because that check may be outdated or too strict."""
 
         def rank(node: int) -> tuple[int, ...]:
-            host = self._hosts[node]
-            cannot_start = bool(host.finding(guest.name, CANNOT_START))
-            cannot_receive = bool(guest.runners and host.finding(guest.name, CANNOT_RECEIVE))
+            cannot_start = guest.name in self._faults[node, CANNOT_START]
+            cannot_receive = bool(guest.runners) and guest.name in self._faults[node, CANNOT_RECEIVE]
             attempts = guest.attempts.count(node)
             failed_starts = attempts * (guest.end is End.FAILED)
             return (

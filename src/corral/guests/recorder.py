@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 import corral
 from corral.guests import definition as definitions
+from corral.guests import rules
 from corral.guests.hypervisor import Hypervisor
 from corral.guests.ledger import Ledger
 from corral.guests.local import LocalHost, Observation
@@ -27,9 +28,11 @@ from corral.guests.records import (
     Copy,
     Definition,
     Domain,
+    End,
     Finding,
     Guest,
     Records,
+    Wanted,
 )
 from corral.guests.store import Store
 
@@ -40,9 +43,11 @@ log = logging.getLogger("corral.guests")
 
 @final
 class Recorder:
-    """The recorder skips the guests in `busy`, because a command is changing their definitions. Those in `migrating` do
-    not get their snapshots back. It examines the files of those in `suspicious` once more. `findings` has its errors,
-    and the edits that it has kept."""
+    """Reads the definitions of this host's guests from libvirt, and removes those of other hosts' guests.
+
+    It skips the guests in `busy`, because a command is changing their definitions. Those in `migrating` do not get
+    their snapshots back. It examines the files of those in `suspicious` once more. `findings` has its errors, and the
+    edits that it has kept."""
 
     def __init__(self, hypervisor: Hypervisor, store: Store, local: LocalHost, ledger: Ledger) -> None:
         self._hypervisor: Final = hypervisor
@@ -52,37 +57,52 @@ class Recorder:
         self.busy: Final[set[str]] = set()
         self.migrating: Final[set[str]] = set()
         self.suspicious: Final[set[str]] = set()
+        self._examinations: Final[dict[str, tuple[Definition, asyncio.Future[Definition]]]] = {}
         self._errors: dict[str, Finding] = {}
         self.findings: tuple[Finding, ...] = ()
 
     async def definitions(self, me: int, records: Records, seen: Observation) -> dict[str, Definition]:
-        """Returns the definitions that this host should record (GUEST-4)."""
+        """Returns the definitions that this host should record. If there is no time to examine the new disks of a
+        guest, its definition only gets an obstacle, so that it cannot restart from its former ones (GUEST-4)."""
         guests = (guest for uuid, guest in records.guests.items() if uuid not in self.busy and seen.testimony)
         own = {guest.uuid: guest for guest in guests if _is_own(guest, me, seen)}
         self.suspicious.intersection_update(own)
+        for uuid in self._examinations.keys() - own.keys():
+            self._examinations.pop(uuid)[1].cancel()
         self._errors, found, unchanged = {}, {}, []
         with suppress(corral.ClusterError, OSError):
             async with asyncio.timeout(LIMIT_S):
                 names = {uuid: seen.domains[uuid].name for uuid in own if uuid in seen.domains}
-                for uuid, copy in (await self._hypervisor.copies(names) if names else {}).items():
-                    if seen.domains[uuid].is_up != (copy.live is not None):
-                        continue
-                    if new := await self._changed(me, own[uuid], copy, records):
-                        found[uuid] = new
-                    elif copy.live and own[uuid].definition.backing and self._has_datastores(own[uuid]):
-                        unchanged.append(own[uuid].definition)
-                if unchanged:
-                    found |= {each.uuid: each for each in await self._store.refreshed(unchanged)}
+                copies = await self._hypervisor.copies(names) if names else {}
+                copies = {uuid: it for uuid, it in copies.items() if seen.domains[uuid].is_up == (it.live is not None)}
+                found = {uuid: new for uuid, it in copies.items() if (new := _suspended(own[uuid], me, it))}
+                for guest, copy in ((own[uuid], copy) for uuid, copy in copies.items()):
+                    with self._reporting(guest, CANNOT_START, "its definition cannot be recorded"):
+                        if copy.stored and _is_outdated(copy.stored, guest, seen):
+                            await self._restore_disks(guest, copy.stored)
+                        elif new := await self._changed(me, guest, copy, records):
+                            found[guest.uuid] = new
+                        elif copy.live and guest.definition.backing and self._has_datastores(guest):
+                            unchanged.append(guest.definition)
                 for guest in (each for uuid, each in own.items() if uuid not in names):
                     if self._hypervisor.is_defined(guest.name):
                         continue  # An operator has just defined it anew (GUEST-9).
                     found[guest.uuid] = replace(guest.definition, lacks_snapshots=bool(guest.definition.snapshots))
                     with self._reporting(guest, CANNOT_START, "it cannot be defined"):
                         await self._hypervisor.define(guest.definition.xml)
+                if unchanged:
+                    found = {each.uuid: each for each in await self._store.refreshed(unchanged)} | found
         return found
 
     def _has_datastores(self, guest: Guest) -> bool:
         return self._local.mounts.keys() >= {*guest.definition.datastores}
+
+    async def _restore_disks(self, guest: Guest, stored: Definition) -> None:
+        """Replaces the stored definition of a failed guest by the recorded one, and keeps the former in a file. With an
+        obstacle, neither may have the right disks, so the guest waits for the operator (GUEST-4)."""
+        if not guest.definition.obstacle:
+            self._keep(guest, stored.xml)
+            await self._hypervisor.define(guest.definition.xml)
 
     async def _changed(self, me: int, guest: Guest, copy: Copy, records: Records) -> Definition | None:
         """Returns the definition for the record of a guest on this host, or None if the record has it."""
@@ -107,14 +127,31 @@ class Recorder:
             return None if new == old else new
         if is_same and not copy.live and not self._has_datastores(guest):
             return None
-        new = await self._store.examine(new, self._local.places(), records.disks_beside(guest.uuid))
-        self.suspicious.discard(guest.uuid)
+        new = await self._examined(new, records)
         if is_same and new.obstacle and not self._has_datastores(guest):
             return None  # The mount has just failed, which must not keep the guest from starting elsewhere.
         # The same chain of a stopped guest keeps its times, so that a commit that was not recorded is still noticed.
         has_same_files = (new.disks, new.backing.keys()) == (old.disks, old.backing.keys())
         has_same_files |= new.disks == old.disks and bool(new.obstacle)  # The chain may not have been readable.
         return replace(new, backing=old.backing) if has_same_files and not copy.live else new
+
+    async def _examined(self, new: Definition, records: Records) -> Definition:
+        """Returns a definition with the facts of its files. An examination may outlast the step that begins it. Later
+        steps get ClusterError until it has ended, so that they have time for the other guests."""
+        given, work = self._examinations.get(new.uuid, (None, None))
+        if work is None or (work.done() and given != new):
+            work = asyncio.ensure_future(self._store.examine(new, self._local.places(), records.disks_beside(new.uuid)))
+            self._examinations[new.uuid] = new, work
+            self.suspicious.add(new.uuid)
+            await asyncio.wait([work])
+        if not work.done():
+            raise corral.ClusterError("a datastore is slow, or does not answer")
+        del self._examinations[new.uuid]
+        self.suspicious.discard(new.uuid)
+        return work.result()
+
+    def _keep(self, guest: Guest, text: str) -> None:
+        self._ledger.keep_edit(guest.uuid, definitions.digest(text), text)
 
     async def _define_snapshots(self, guest: Guest) -> bool:
         if guest.uuid not in self.migrating:
@@ -157,7 +194,7 @@ class Recorder:
         if not (definitions.is_recorded(copy.snapshots, known) or definitions.is_part(copy.snapshots, known.snapshots)):
             texts.append(definitions.text_of(copy.snapshots))
         if texts[1:] or not definitions.is_recorded(copy.stored.xml, known):
-            self._ledger.keep_edit(guest.uuid, definitions.digest("".join(texts)), "".join(texts))
+            self._keep(guest, "".join(texts))
         await self._hypervisor.undefine(guest.uuid, copy)
         log.info("the definition of %r is removed here, because it belongs to another host", name)
 
@@ -167,8 +204,7 @@ class Recorder:
         try:
             await self._hypervisor.define_snapshots(guest.uuid, guest.definition.snapshots)
         except corral.ClusterError as error:
-            text = guest.definition.xml + definitions.text_of(guest.definition.snapshots)
-            self._ledger.keep_edit(guest.uuid, definitions.digest(text), text)
+            self._keep(guest, guest.definition.xml + definitions.text_of(guest.definition.snapshots))
             return [f"its snapshots are kept in a file that `corral health` names, because {error}"]
         return []
 
@@ -178,6 +214,24 @@ class Recorder:
         if guest.uuid in domains:
             await self._remove(guest, domains[guest.uuid].name)
         await self._hypervisor.define(guest.definition.xml)
+
+
+def _suspended(guest: Guest, me: int, copy: Copy) -> Definition | None:
+    """Returns the recorded definition with an obstacle if the copy on this host has other disks, or has an obstacle
+    such as a block job. Otherwise it returns None."""
+    old, used = rules.with_home(guest, me).definition, copy.live or copy.stored
+    if used is None or (not copy.live and used.disks == old.stored_disks):
+        return None
+    return rules.awaiting(old, used) if used.obstacle or not used.disks.items() <= old.disks.items() else None
+
+
+def _is_outdated(stored: Definition, guest: Guest, seen: Observation) -> bool:
+    """Returns whether a guest has failed, and its stored definition lacks a disk that it has used until then. After a
+    stop on purpose, the stored definition is the valid one, as for any guest of libvirt."""
+    if stored.disks != guest.definition.stored_disks or seen.testimony is None or guest.uuid in seen.testimony.active:
+        return False
+    is_stopped = seen.testimony.ends.get(guest.uuid) is End.STOPPED and not guest.end
+    return guest.wanted in (Wanted.ON, Wanted.FAILED) and not is_stopped
 
 
 def _is_own(guest: Guest, me: int, seen: Observation) -> bool:

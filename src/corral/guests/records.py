@@ -44,8 +44,10 @@ class Definition(msgspec.Struct, frozen=True):
 
     `snapshots` has libvirt's snapshots and checkpoints of the guest, as `definition.pack` returns them. While
     `lacks_snapshots` is set, the libvirt of its home may not have them all. `backups` has the overlays that are known
-    to have no data of the guest. `recorded` has the digests of its earlier XML texts and snapshots, the newest
-    first."""
+    to have no data of the guest. `recorded` has the digests of its earlier XML texts and snapshots, the newest first.
+
+    If the stored definition on its home lacks a disk of the running guest, `xml` is the running definition, and
+    `stored_disks` has the disks of the stored one. Otherwise that field is None."""
 
     uuid: str
     name: str
@@ -61,6 +63,7 @@ class Definition(msgspec.Struct, frozen=True):
     lacks_snapshots: bool = False
     backups: tuple[str, ...] = ()
     recorded: tuple[str, ...] = ()
+    stored_disks: dict[str, str] | None = None
 
 
 class Copy(NamedTuple):
@@ -156,13 +159,15 @@ class Records(NamedTuple):
 
 class Domain(NamedTuple):
     """A guest in the libvirt of this host. `end` is None while it is active. `is_up` is False while an active guest
-    starts, is paused for a migration, or is halted. `has_io_error` is set while QEMU pauses it for a failed request."""
+    starts, is paused for a migration, or is halted. `has_io_error` is set while QEMU pauses it for a failed request.
+    `pause` describes any other pause that no operator has asked for, and that does not end by itself."""
 
     name: str
     end: End | None
     is_up: bool = False
     memory: int = 0
     has_io_error: bool = False
+    pause: str = ""
 
 
 class Testimony(msgspec.Struct, frozen=True):
@@ -179,6 +184,7 @@ CANNOT_RECEIVE: Final = "receive"  # The host could start the guests, but they c
 CANNOT_SEND: Final = "send"  # The guests could not migrate away from the host.
 UNREACHED: Final = "unreached"  # The host cannot connect to the libvirt of another one.
 PAUSED: Final = "paused"  # The guests stand still on the host.
+UNCHECKED: Final = "unchecked"  # The host could not finish its checks.
 KEPT_EDIT: Final = "edit"  # The host has a change of a definition that the record lacks.
 
 
@@ -212,10 +218,6 @@ class Host(msgspec.Struct, frozen=True, tag="host"):
     testimony: Testimony | None = None
     version: int = 1
     findings: tuple[Finding, ...] = ()
-
-    def finding(self, name: str, *kinds: str) -> str:
-        """Returns the text of the first finding of one of these kinds about a guest, or ""."""
-        return next((each.text for each in self.findings if each.kind in kinds and name in each.guests), "")
 
     @property
     def takes_guests(self) -> bool:

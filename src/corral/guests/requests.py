@@ -82,10 +82,13 @@ class Requests:
         return msgspec.json.encode(reply)
 
     async def _guest(self, name: str) -> Guest:
-        for guest in (await self._store.read()).guests.values():
-            if name in (guest.name, guest.uuid):
-                return guest
-        raise ClusterError("it is not protected, or its record is damaged; see `corral guest list`")
+        found = [guest for guest in (await self._store.read()).guests.values() if name in (guest.name, guest.uuid)]
+        if not found:
+            raise ClusterError("it is not protected, or its record is damaged; see `corral guest list`")
+        if found[1:]:
+            hosts = " and ".join(self._service.label(guest.home) for guest in found)
+            raise ClusterError(f"protected guests on {hosts} have this name; change one with `virsh domrename`")
+        return found[0]
 
     async def _definition(self, name: str) -> tuple[Definition | None, bool]:
         """Returns the definition of a guest in this libvirt, and whether it is active."""
@@ -155,6 +158,11 @@ class Requests:
         known = confirmed = guest.definition
         if request.force:
             confirmed = await self._store.confirmed(known, self._service.records.disks_beside(guest.uuid))
+        elif guest.wanted is not Wanted.ON and self._may_have_edit(guest):  # GUEST-4
+            raise ClusterError(
+                f"its definition is on {self._service.label(guest.home)}, whose service corral-guests cannot record an "
+                "edit now; see `corral health`. If the guest was not edited there, start it with --force"
+            )
 
         def started(guest: Guest) -> Guest:
             if request.force:
@@ -167,6 +175,14 @@ class Requests:
 
         await self._service.change(guest.uuid, started)
         return Reply()
+
+    def _may_have_edit(self, guest: Guest) -> bool:
+        """Returns whether another host would start a stopped guest, while its home runs and records no edits."""
+        service = self._service
+        if guest.runners or guest.definition.is_saved or not service.is_member(guest.home):
+            return False
+        home = {**service.peers.hosts, service.me.node: service.me}.get(guest.home)
+        return home is None or not home.has_records
 
     async def _stop(self, request: Request) -> Reply:
         """Records the stop before it asks libvirt, so that the guest stays off even if its host fails now (GUEST-3)."""

@@ -56,11 +56,19 @@ def admitted(guest: Guest, runner: Runner, start: Start, given: Definition, labe
     if guest.home != runner.node and (is_other or definition.obstacle or start is not Start.BY_SERVICE):  # GUEST-4
         there = f"on {label(guest.home)}, or " * bool(guest.home)
         raise ClusterError(f"its definition here may be outdated; start it {there}with `corral guest start`")
+    if start is Start.BY_SERVICE and given.disks == definition.stored_disks:  # GUEST-4
+        raise ClusterError("its stored definition lacks a disk that it has used until its failure")
     if is_other:
-        definition = replace(definition, obstacle="its new disks are not recorded yet")
+        definition = awaiting(definition, given)
     guest = replace(guest, definition=definition, runners=(runner,), starter=0, wanted=Wanted.ON)
     guest = with_home(guest, runner.node)
     return guest if start is Start.BY_SERVICE and guest.end else replace(guest, attempts=())  # Only restarts count.
+
+
+def awaiting(recorded: Definition, coming: Definition) -> Definition:
+    """Returns the definition `recorded` with an obstacle, which prevents a restart until `coming` is recorded."""
+    disks = ", ".join(sorted(coming.disks.values()))
+    return replace(recorded, obstacle=coming.obstacle or f"its new disks are not recorded yet: {disks}")
 
 
 def running(guest: Guest, runner: Runner) -> Guest:

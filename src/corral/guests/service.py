@@ -267,7 +267,7 @@ class Service:
         entries, boot = self.local.entries, self.machine.boot
         active = (uuid for uuid, domain in seen.domains.items() if not domain.end and uuid in records.guests)
         for uuid in [each for each in active if each not in entries or entries[each].boot != boot]:
-            self.local.note_start(uuid, seen.domains[uuid].name, self.machine.clock())
+            self.local.note_start(uuid, seen.domains[uuid].name, self.runner(self.machine.clock()))
         if any(entry.boot == boot for entry in entries.values()):
             await self.local.wait_guarded()
 
@@ -275,7 +275,8 @@ class Service:
         self, records: Records, read_at: float, fences: Sequence[corral.Fenced], *, is_current: bool
     ) -> bool:
         """Kills each halted guest that another host may have started, and confirms the others (GUEST-7). The
-        confirmation writes the record, so that a late change by another host fails. Returns whether it has written."""
+        confirmation writes the record, so that a late change by another host fails. A guest that is not protected any
+        more continues too, because it still has the locks of its images. Returns whether it has written."""
         me, has_written = self._members.me, False
         for uuid, name in self.local.promise.halted.items():
             guest, entry = records.guests.get(uuid), self.local.entries.get(uuid)
@@ -284,9 +285,9 @@ class Service:
             if read_at < max(entry.since, self.local.confirmations.get(uuid, entry.since)) + CONFIRMED_S:
                 continue  # These records may be older than its start, or the keeper is about to continue it.
             own = None if guest is None else guest.runner_on(me)
-            if guest is None or own is None or own.boot != self.machine.boot:
+            if guest is not None and (own is None or own.boot != self.machine.boot):
                 self.local.kill(name, "another host may have started it")
-            elif any(each.node == me and each.incarnation >= own.incarnation for each in fences):
+            elif any(each.node == me and each.incarnation >= (own or entry).incarnation for each in fences):
                 self.local.kill(name, "this host was fenced")
             elif is_current:
                 began = self._store_since = self.machine.clock()
@@ -372,12 +373,13 @@ class Service:
                 return new
         raise corral.Busy("other hosts change its record all the time; try again")
 
-    async def settled(self, uuid: str, is_done: Callable[[Guest], bool]) -> None:
-        """Waits until the steps of the services have recorded the result of an operation, for at most SETTLE_S."""
-        for _ in range(10 * SETTLE_S):
+    async def settled(self, uuid: str, is_done: Callable[[Guest], bool], seconds: int = SETTLE_S) -> bool:
+        """Waits until the record of a guest satisfies `is_done`, or is gone. Returns False if `seconds` pass first."""
+        for _ in range(10 * seconds):
             if not isinstance(guest := await self.store.get(uuid), Guest) or is_done(guest):
-                return
+                return True
             await asyncio.sleep(0.1)
+        return False
 
     async def leave(self, *, is_empty: bool) -> None:
         """Prepares the end of the service, and returns when the keeper may disarm its watchdog. With `is_empty`, the

@@ -12,6 +12,7 @@ from corral.guests.placement import Placement
 from corral.guests.records import PAUSED, TEXT_MAX, Definition, Guest, Host, Restart, Wanted
 from corral.guests.rules import Label
 
+PACKED_MAX: Final = 60_000  # This is the limit of `Cluster.set_status`.
 UNPACKED_MAX: Final = 8 << 20
 ACTIVE: Final = ("running", "paused", "starting", "stopping")
 NO_SERVICE: Final = "no host runs the service corral-guests (docs/workloads/high-availability.md)"
@@ -76,7 +77,15 @@ def status_of(guest: Guest, wait: str, label: Label) -> GuestStatus:
 
 
 def pack(status: HostStatus) -> bytes:
-    return zlib.compress(msgspec.json.encode(status))
+    """Compresses a status. With thousands of guests, it leaves out the oldest restarts until the result fits."""
+    times = sorted(restart.at for guest in status.guests for restart in guest.restarts)
+    while len(packed := zlib.compress(msgspec.json.encode(status))) > PACKED_MAX and times:
+        dropped, *times = times[len(times) // 2 :]
+        guests = (
+            replace(it, restarts=tuple(each for each in it.restarts if each.at > dropped)) for it in status.guests
+        )
+        status = replace(status, guests=tuple(guests))
+    return packed
 
 
 def overview(statuses: Mapping[int, ProgramStatus]) -> Overview:
@@ -98,9 +107,10 @@ def overview(statuses: Mapping[int, ProgramStatus]) -> Overview:
     guests = {each.name: each for each in sorted(reported, key=lambda g: (g.name, g.version, g.state == "running"))}
     for node, each in hosts.items():
         for finding in (finding for finding in each.host.findings if finding.kind == PAUSED):
-            for name in guests.keys() & finding.guests:
-                if (guests[name].state, guests[name].node) == ("running", node):
-                    guests[name] = replace(guests[name], state="paused", why=finding.text)
+            for name in finding.guests:  # A guest with a damaged record is reported only by its UUID.
+                guest = guests.get(name) or GuestStatus(name, "running", node)
+                if (guest.state, guest.node) == ("running", node):
+                    guests[name] = replace(guest, state="paused", why=finding.text)
     return Overview(hosts, list(guests.values()), sorted(statuses.keys() - hosts.keys()))
 
 

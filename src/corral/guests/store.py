@@ -30,7 +30,8 @@ REREAD_S: Final = 120  # An edit in place leaves the directory alone, and is fou
 
 _in_thread: Final = Threads(1)
 # The images may be on other datastores, which can hang while that of the records works.
-_for_images: Final = Threads(1)
+_for_images: Final = Threads(4)
+_for_times: Final = Threads(1)
 _for_starts: Final = Threads(4)
 _for_checks: Final = Threads(1)
 
@@ -69,6 +70,7 @@ class Store:
         self.mountpoint: str | None = None
         self._cached: dict[str, tuple[object, Guest | str]] = {}  # Each record has the stamp of its file.
         self._listed: object = None  # This is the stamp of the directory.
+        self._neighbours: Final[dict[str, set[str]]] = {}
         self._compared_at = -float(REREAD_S)
 
     def _directory(self) -> Path:
@@ -153,7 +155,7 @@ class Store:
     def examine(self, definition: Definition, places: Mapping[str, str], in_use: Collection[str]) -> Definition:
         return images.examine(definition, places, in_use)
 
-    @_for_images
+    @_for_times
     def refreshed(self, definitions: Sequence[Definition]) -> list[Definition]:
         return [images.refreshed(each) for each in definitions]
 
@@ -179,7 +181,7 @@ class Store:
 
     @_for_checks
     def look_suspicious(self, definitions: Sequence[Definition], in_use: Collection[str]) -> set[str]:
-        return images.look_suspicious(definitions, in_use)
+        return images.look_suspicious(definitions, in_use, self._neighbours)
 
 
 def _provide_reserve(path: Path) -> None:

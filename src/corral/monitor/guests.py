@@ -1,11 +1,21 @@
 """The protected guests in a snapshot, and the checks of `corral health` for them."""
 
 from collections.abc import Iterator, Sequence
-from typing import Any, Final
+from typing import Any, Final, Literal
 
 from corral.base.ids import NodeId
 from corral.base.text import quoted, shell_word
-from corral.guests.records import CANNOT_RECEIVE, CANNOT_SEND, CANNOT_START, KEPT_EDIT, NAME, UNREACHED, Host
+from corral.guests.records import (
+    CANNOT_RECEIVE,
+    CANNOT_SEND,
+    CANNOT_START,
+    KEPT_EDIT,
+    NAME,
+    UNCHECKED,
+    UNREACHED,
+    VERSION,
+    Host,
+)
 from corral.guests.status import ACTIVE, GuestStatus, Overview, overview, without_place
 from corral.monitor.findings import HealthFinding
 from corral.monitor.hostchecks import Failed
@@ -17,6 +27,7 @@ NAMED_MAX: Final = 5
 DOWN: Final = ("waiting", "failed", "paused")
 PAGE: Final = "docs/workloads/high-availability.md"
 LOG: Final = "journalctl -e -u 'corral-guests@*'"
+EARLIER: Final = "its service corral-guests has an earlier version, which also kills guests in a long outage"
 
 
 def guests_in(snapshot: Snapshot) -> Overview:
@@ -55,10 +66,14 @@ def check_guests(snapshot: Snapshot) -> Failed:
 def _findings_of(host: Host, seen: Overview) -> Failed:
     """Yields the results of the checks that a host has made. They matter for the guests that should run."""
     wanted = {guest.name for guest in seen.guests if guest.state != "stopped"}
+    if host.version < VERSION and wanted:
+        yield CheckCode.NOT_CHECKED, host.node, UncheckedGuests("guests", EARLIER)
     for finding in host.findings:
         names = [name for name in finding.guests if name in wanted] * host.takes_guests
         if finding.kind == KEPT_EDIT:
             yield CheckCode.GUEST_EDIT_KEPT, host.node, KeptEdit("".join(finding.guests), finding.text)
+        elif finding.kind == UNCHECKED and host.takes_guests:
+            yield CheckCode.NOT_CHECKED, host.node, UncheckedGuests("guests", finding.text)
         elif finding.kind == UNREACHED:
             yield CheckCode.GUEST_CANNOT_MIGRATE, host.node, NoMigration([], host.node, finding.node, finding.text)
         elif finding.kind == CANNOT_START and names:
@@ -140,6 +155,20 @@ class UnfitHost(HealthFinding, frozen=True):
         return site.step(node, f"remove that cause ({PAGE}); this shows the log", LOG)
 
 
+class UncheckedGuests(HealthFinding, frozen=True):
+    what: Literal["guests"]
+    detail: str
+
+    def cause(self, site: Site, node: NodeId) -> str:
+        return f"{site.node(node)} has not checked whether it could run the protected guests: {self.detail}"
+
+    def next_step(self, site: Site, node: NodeId) -> NextStep:
+        if self.detail != EARLIER:
+            return site.step(node, "ask again; if this lasts, read the log", LOG)
+        text = "after the upgrade of that node, restart the service, which leaves its guests running"
+        return site.step(node, text, "systemctl try-restart 'corral-guests@*'")
+
+
 class LowMemory(HealthFinding, frozen=True):
     guests: list[str]
     memory: int
@@ -159,7 +188,7 @@ class NoStart(HealthFinding, frozen=True):
     reason: str
 
     def cause(self, site: Site, node: NodeId) -> str:
-        return f"{site.node(node)} could not start {_named(self.guests)}: {self.reason}"
+        return f"{site.node(node)} would fail to start {_named(self.guests)}: {self.reason}"
 
     def next_step(self, site: Site, node: NodeId) -> NextStep:
         return NextStep(
@@ -177,7 +206,7 @@ class NoMigration(HealthFinding, frozen=True):
 
     def cause(self, site: Site, node: NodeId) -> str:
         ways = (f" {word} {site.node(each)}" for word, each in (("from", self.source), ("to", self.target)) if each)
-        return f"{_named(self.guests) or 'guests'} could not migrate{''.join(ways)}: {self.reason}"
+        return f"{_named(self.guests) or 'guests'} would fail to migrate{''.join(ways)}: {self.reason}"
 
     def next_step(self, site: Site, node: NodeId) -> NextStep:
         cause = "remove that cause" if self.guests else f"let root of {site.node(node)} log in there by ssh"

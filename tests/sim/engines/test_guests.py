@@ -8,13 +8,13 @@ import pytest
 
 from corral import ClusterError
 from tests.sim.replay import run_seeds
-from tests.support.guests import faults, stories
+from tests.support.guests import chores, faults, stories
 from tests.support.guests.libvirt import CD, SECRET
 from tests.support.plants.guest_plants import PLANTS
 
 
 @pytest.mark.parametrize(
-    "story", [*stories.BY_POWER, *stories.BY_KEYS, *stories.BY_BOTH], ids=lambda story: story.__name__
+    "story", [*stories.BY_POWER, *stories.BY_KEYS, *stories.BY_BOTH, *chores.STORIES], ids=lambda story: story.__name__
 )
 def test_story(story):
     stories.tell(story)

@@ -148,6 +148,7 @@ class Store:
             raise OSError(errno.ENOSPC, "the datastore is full")
 
     async def examine(self, definition, places, in_use):
+        await asyncio.sleep(self._world.slow_images.get(definition.uuid, 0))
         obstacle = definition.obstacle or await self.doubt(definition, in_use)
         datastores = {datastore_of(each.path) for each in definitions.files(definition.xml)} & {*places.values()}
         if "data" not in datastores:
@@ -168,6 +169,7 @@ class Store:
         return {}
 
     async def look_suspicious(self, definitions, in_use):
+        await asyncio.sleep(sum(self._world.slow_images.get(each.uuid, 0) for each in definitions))
         return set()
 
     async def refreshed(self, definitions):
@@ -267,10 +269,11 @@ class Qemus:
 
 
 class Watchdog:
-    def __init__(self, host, seconds):
+    def __init__(self, host, device, seconds):
         if not host.has_watchdog:
             raise corral.ClusterError("there is no watchdog")
-        self._host, self._seconds = host, seconds
+        assert host.resets_at is None or device == host.armed, f"GUEST-6: {host.armed} is armed, and is not fed"
+        self._host, self._seconds, host.armed = host, seconds, device
         self.feed()
 
     def feed(self):

@@ -276,6 +276,10 @@ async def eject(world, host, uuid):
     await virsh(host, "eject", uuid)
 
 
+async def plug(world, host, uuid):
+    await virsh(host, "plug", uuid)
+
+
 async def back_up(world, host, uuid):
     await virsh(host, "back_up", uuid)
     await asyncio.sleep(world.rng.choice((0.1, 20)))
@@ -284,7 +288,7 @@ async def back_up(world, host, uuid):
 
 ACTIONS = (
     stop_by_hand, stop_by_command, start_by_hand, start_by_command, start_by_command, migrate_by_hand,
-    migrate_by_command, snapshot_by_hand, snapshot_by_command, drain, edit, edit, eject, back_up,
+    migrate_by_command, snapshot_by_hand, snapshot_by_command, drain, edit, edit, eject, plug, back_up,
 )  # fmt: skip
 
 
@@ -355,7 +359,9 @@ def check_end(world, touched):
         elif record.wanted is Wanted.ON and "overlay" in shown[uuid].why + record.definition.obstacle:
             assert "overlay" in shown[uuid].why
         elif record.definition.obstacle and record.wanted is Wanted.ON:
-            raise AssertionError(f"GUEST-2: {uuid} stays suspended: {shown[uuid]}")
+            # Neither definition is certain if it has failed in a change of its disks, and had a hot-plugged one.
+            assert record.definition.stored_disks, f"GUEST-2: {uuid} stays suspended: {shown[uuid]}"
+            assert "is suspended" in shown[uuid].why
         else:
             assert record.wanted is Wanted.OFF, f"GUEST-2: {uuid} does not run: {shown.get(uuid)}"
             assert uuid in touched, f"GUEST-2: {uuid} counts as stopped, and no operator has stopped it"

@@ -17,6 +17,7 @@ parse = cache(definition.parse)
 
 
 CD = "<disk type='file' device='cdrom'><source file='/isos/setup'/><target dev='sda'/><readonly/></disk>"
+PLUGGED = "<disk type='file'><source file='/data/plugged'/><target dev='vdb'/></disk>"
 SECRET = "<disk type='file'><encryption><secret uuid='key'/></encryption></disk>"
 
 
@@ -44,6 +45,7 @@ class Machine:
     is_halted: bool = False
     continued_at: float | None = None
     has_io_error: bool = False
+    pause: str = ""
     backups: tuple = ()
     snapshots: dict = field(default_factory=dict)
     checkpoints: dict = field(default_factory=dict)
@@ -115,7 +117,7 @@ class Libvirt:
         domain.live, run = xml, domain.run
         try:
             await self._hook("prepare", xml)
-            await asyncio.sleep(self.world.rng.choice((0.05, 0.3)))
+            await asyncio.sleep(self.world.rng.choice((0.05, 0.3)) + self.world.slow_images.get(domain.name, 0))
             await self.host.wait_usable()
             if domain.run != run or not self.world.can_open(self.host, domain, is_incoming=state == "paused"):
                 raise ClusterError("QEMU cannot open or lock its image")
@@ -142,6 +144,7 @@ class Libvirt:
                 each.qemu == "running",
                 parse(each.live).memory if each.live else 0,
                 each.has_io_error,
+                each.pause,
             )
             for uuid, each in self.domains.items()
         }
@@ -192,6 +195,12 @@ class Libvirt:
     async def eject(self, uuid):
         domain = self._idle(uuid)
         domain.live, domain.stored = (xml and xml.replace(CD, "") for xml in (domain.live, domain.stored))
+        self.changes += 1
+
+    async def plug(self, uuid):
+        """Attaches a disk to the running guest only."""
+        domain = self._idle(uuid)
+        domain.live = domain.live.replace(PLUGGED, "").replace("</devices>", f"{PLUGGED}</devices>")
         self.changes += 1
 
     async def back_up(self, uuid):
@@ -346,6 +355,9 @@ class Hypervisor:
         await self._call("stop", uuid)
 
     async def migrate(self, uuid, target, seconds):
+        if uuid in self._host.world.never_converge:
+            await asyncio.sleep(seconds)
+            raise ClusterError("libvirt reports: operation aborted")
         await self._call("migrate", uuid, self._host.world.hosts[target.node])
 
     async def snapshot(self, uuid, overlays):

@@ -7,7 +7,7 @@ from itertools import product
 from msgspec.structs import replace
 
 from corral import ClusterError
-from corral.guests.records import CANNOT_SEND, CANNOT_START, KEPT_EDIT, Wanted
+from corral.guests.records import CANNOT_SEND, CANNOT_START, KEPT_EDIT, Finding, Wanted
 from tests.support.guests import faults
 from tests.support.guests.libvirt import CD, SECRET
 
@@ -428,7 +428,7 @@ async def a_host_that_lacks_a_secret_is_named_and_tried_last(world):
     await world.add_guest("large", 3, mebibytes=4096)
     with faults.secret_lost(world, world.hosts[2]):
         await asyncio.sleep(320)
-        assert world.hosts[2].service.me.finding("g", CANNOT_START) == "its secret key is missing"
+        assert world.hosts[2].service.me.findings == (Finding(CANNOT_START, "its secret key is missing", ("g",)),)
         world.hosts[1].power_off()
         await runs_within(world, "g", 15)
         assert world.records["g"].attempts == (3,)
@@ -571,7 +571,8 @@ async def a_snapshot_that_libvirt_refuses_blocks_nothing(world):
         await world.hosts[1].request("migrate", "g", node=2)
         await faults.virsh(world.hosts[2], "change", "g", "checkpoint")
         await asyncio.sleep(10)
-        assert "unsupported" in world.hosts[2].service.me.finding("g", CANNOT_SEND)
+        (finding,) = world.hosts[2].service.me.findings
+        assert (finding.kind, finding.guests, "unsupported" in finding.text) == (CANNOT_SEND, ("g",), True)
         await world.hosts[2].request("migrate", "g", node=3)
         await asyncio.sleep(10)
         world.check_marks()

@@ -5,6 +5,7 @@ The timers are the defaults. `fencing` is "keys", "power", or "both": power firs
 
 import asyncio
 import random
+from functools import partial
 
 import msgspec
 
@@ -41,7 +42,7 @@ class Host:
         self.world, self.node = world, node
         self.is_on = self.has_corrald = self.has_key = False
         self.has_network = self.has_lun = self.has_space = self.kills = self.has_secret = self.has_watchdog = True
-        self.takes_snapshots = True
+        self.takes_snapshots, self.watchdog, self.armed = True, "", ""
         self.boots = self.incarnation = self.failures = self.cd_failures = 0
         self.entries, self._stored, self.edits, self.protected, self.isos = {}, {}, {}, None, "working"
         self.libvirt = self.service = self.service_process = self.keeper = self.keeper_process = self.port = None
@@ -146,10 +147,8 @@ class Host:
         if not self.is_on or self.keeper is not None:
             return
         process = self.keeper_process = Process(self.world, self, "keeper")
-        tools = Tools(
-            f"boot {self.boots}", self._time, cluster.Qemus(self), lambda _, limit: cluster.Watchdog(self, limit)
-        )
-        self.keeper = Keeper(cluster.Ledger(self), tools, "", ISOLATION_S)
+        tools = Tools(f"boot {self.boots}", self._time, cluster.Qemus(self), partial(cluster.Watchdog, self))
+        self.keeper = Keeper(cluster.Ledger(self), tools, self.watchdog, ISOLATION_S)
         self.keeper.cluster = cluster.Cluster(self, process)
         self.stops = None
         process.spawn(self.keeper.run())
@@ -213,7 +212,8 @@ class Host:
 
 class World:
     """`stopped` has the guests that must not be started, each with its host if it was stopped by hand. `marks` has
-    the guest of each edit, snapshot and checkpoint. `scratch` has the scratch files of the backups of each guest."""
+    the guest of each edit, snapshot and checkpoint. `scratch` has the scratch files of the backups of each guest.
+    `slow_images` has the seconds in which the images of a guest open."""
 
     def __init__(self, seed, hosts=3, fencing="keys", story=None):
         self.rng, self.story, self.scheduler, self.loops = random.Random(seed), story, Scheduler(), []
@@ -223,6 +223,7 @@ class World:
         self.has_array, self.is_full, self.is_slow = True, False, False
         self.records, self.images, self.stopped, self.marks, self.scratch = {}, {}, {}, {}, {}
         self.starts, self.resets, self.active_at = [], [], 0
+        self.slow_images, self.never_converge = {}, set()
 
     @property
     def now(self):
@@ -374,8 +375,8 @@ class World:
 
     def can_open(self, host, domain, *, is_incoming):
         """The lock of an image lasts until its host is fenced, or its mount has failed."""
-        uuid = domain.name
-        if not self.images[uuid].startswith(parse(domain.live).disks["vda"]):
+        uuid, used = domain.name, parse(domain.live).disks["vda"]
+        if used.endswith(".overlay") and not self.images[uuid].startswith(used):
             return False  # A merge has removed that overlay.
         holders = [
             other
@@ -408,8 +409,10 @@ class World:
         self.note(f"host {host.node} kills {domain.name}")
         record = self.records.get(domain.name)
         own = record.runner_on(host.node) if isinstance(record, Guest) else None
-        is_fenced = own and any(it.node == host.node and it.incarnation >= own.incarnation for it in self.history)
-        is_replaceable = domain.is_halted and (is_fenced or own is None)
+        is_fenced = any(
+            it.node == host.node and it.incarnation >= (own.incarnation if own else 0) for it in self.history
+        )
+        is_replaceable = domain.is_halted and (is_fenced or (isinstance(record, Guest) and own is None))
         assert host.stops or host.has_failed_file(domain) or domain.continued_at or is_replaceable, (
             f"GUEST-7: host {host.node} kills the healthy guest {domain.name}"
         )
@@ -429,7 +432,9 @@ class World:
         kept = "".join(text for host in self.hosts.values() for text in host.edits.values())
         for mark, uuid in self.marks.items():
             record = self.records[uuid]
-            assert mark in kept + self.text_of(record.definition), f"GUEST-9: {mark} of {uuid} is lost"
+            # The record of a guest with a hot-plugged disk has its running definition.
+            waiting = self.hosts[record.home].libvirt.domains[uuid].stored if record.definition.stored_disks else ""
+            assert mark in kept + waiting + self.text_of(record.definition), f"GUEST-9: {mark} of {uuid} is lost"
             if mark not in kept and (home := self.hosts.get(record.home)):
                 domain = home.libvirt.domains[uuid]
                 has_it = mark in domain.stored or mark in domain.snapshots or mark in domain.checkpoints

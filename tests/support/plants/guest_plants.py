@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import NamedTuple
 
-from corral.guests import rules
+from corral.guests import definition, recorder, rules
 from corral.guests.admission import Admission
 from corral.guests.engine import Restarter
 from corral.guests.keeper import Keeper
@@ -13,7 +13,7 @@ from corral.guests.placement import Placement
 from corral.guests.recorder import Recorder
 from corral.guests.requests import Requests
 from corral.guests.service import Service
-from tests.support.guests import faults, stories
+from tests.support.guests import chores, faults, stories
 from tests.support.plants.source import rewrite
 
 
@@ -117,7 +117,7 @@ PLANTS = (
         "not guest.runner_on(me) or guest.runners_beside(me)", stories.an_arriving_guest_gets_no_snapshot,
     ),
     Plant(
-        "stopped_guests_stay_on_a_drained_host", "GUEST-4", Mover, "drain", "elif stopped and", "elif False and",
+        "stopped_guests_stay_on_a_drained_host", "GUEST-4", Mover, "_next_to_drain", "next(stopped, None)", "None",
         stories.a_drain_takes_stopped_guests_and_snapshots_along,
     ),
     Plant(
@@ -160,6 +160,22 @@ PLANTS = (
     Plant(
         "a_new_home_records_no_snapshots", "GUEST-9", Recorder, "_changed", "if old.snapshots and (", "if False and (",
         stories.a_drain_takes_stopped_guests_and_snapshots_along,
+    ),
+    Plant(
+        "a_crash_brings_the_stored_disks", "GUEST-4", definition, "to_record", "=stored_disks", "=None",
+        chores.an_old_definition_that_is_stored_again_starts_no_old_image,
+    ),
+    Plant(
+        "unexamined_disks_are_no_obstacle", "GUEST-4", recorder, "_suspended", "if used is None or", "if True or",
+        chores.slow_images_delay_no_other_guest,
+    ),
+    Plant(
+        "a_removed_record_kills", "GUEST-7", Service, "_judge_halted", "guest is not None and (", "(",
+        chores.a_halted_guest_continues_when_its_damaged_record_is_removed,
+    ),
+    Plant(
+        "a_replaced_edit_counts_as_recorded", "GUEST-9", definition, "to_record", "digest(stored.xml).__ne__", "None",
+        chores.an_edit_before_a_hot_plug_is_kept,
     ),
 )  # fmt: skip
 BY_BUG = {each.bug: each for each in PLANTS}

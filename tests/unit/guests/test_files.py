@@ -204,18 +204,35 @@ def test_the_files_of_a_backup_and_a_missing_medium_keep_no_guest_off(tmp_path):
     medium = f"<disk type='file' device='cdrom'><source file='{tmp_path}/cd'/><target dev='sda'/><readonly/></disk>"
     places, guest = {str(tmp_path): "data"}, definition.parse(xml_with(disk(qcow2(tmp_path / "web")) + medium))
     scratch = str(qcow2(tmp_path / "web.1700000000", "web"))
-    assert images.look_suspicious([guest], ()) == {UUID}
+    assert images.look_suspicious([guest], (), {}) == {UUID}
     backup = f"<domainbackup><disks><disk name='vda'><scratch file='{scratch}'/></disk></disks></domainbackup>"
     recorded = definition.to_record(guest, Copy(guest, guest, backups=definition.backup_files(backup)))
     assert images.examine(recorded, places, ()).obstacle == ""
     assert images.doubt(images.confirmed(guest, ()), ()) == ""
-    assert not images.look_suspicious([recorded], ())
+    assert not images.look_suspicious([recorded], (), {})
     assert [*definition.optional_media(guest.xml)] == [f"{tmp_path}/cd"]
     assert f"{tmp_path}/cd is missing" in images.unshared_medium(guest.xml, places)
     os.unlink(scratch)
     assert images.examine(recorded, places, ()).backups == ()
     (tmp_path / "web").unlink()
-    assert images.look_suspicious([recorded], ()) == {UUID}
+    assert images.look_suspicious([recorded], (), {}) == {UUID}
+
+
+def test_the_repeated_check_finds_any_new_overlay_and_opens_no_known_file(tmp_path, monkeypatch):
+    guest, earlier = definition.parse(xml_with(disk(qcow2(tmp_path / "web.qcow2")))), {}
+    qcow2(tmp_path / "unprotected.qcow2")
+    with monkeypatch.context() as patch:
+        patch.setattr(images, "backing_file", pytest.fail)
+        assert not images.look_suspicious([guest], guest.disks.values(), earlier)
+    qcow2(tmp_path / "trial.qcow2", "web.qcow2")
+    assert images.look_suspicious([guest], guest.disks.values(), earlier) == {UUID}
+
+
+@pytest.mark.parametrize(("tag", "is_needed"), [("kernel", True), ("initrd", True), ("nvram", False)])
+def test_a_missing_file_is_found_before_a_start_needs_it(tmp_path, tag, is_needed):
+    guest = definition.parse(xml_with(disk(qcow2(tmp_path / "web")), f"<{tag}>{tmp_path}/gone</{tag}>"))
+    assert bool(images.look_suspicious([guest], (), {})) == is_needed
+    assert ("gone: No such file" in images.examine(guest, {str(tmp_path): "data"}, ()).obstacle) == is_needed
 
 
 def test_a_host_without_the_link_to_a_datastore_is_noticed(tmp_path):

@@ -105,12 +105,14 @@ def with_datastore(*mounts, datastore=DATA, view=None, **facts):
     return on_2(view=view, condition={"datastores": (datastore,), "mounts": mounts, **facts})
 
 
-def with_guest(state="running", problem="", is_fresh=True, records="data", third=MOUNT, finding=None, **fields):
+def with_guest(
+    state="running", problem="", is_fresh=True, records="data", third=MOUNT, finding=None, service=VERSION, **fields
+):
     """Nodes 1 and 2 have 4 GiB for guests, and node 2 has one."""
 
     def condition(node, *guests):
         host = Host(node, "boot", 1, 4 << 30, problem=problem * (node == 2), has_records=True)
-        host = replace(host, records=records if node == 2 else "data", version=VERSION)
+        host = replace(host, records=records if node == 2 else "data", version=service if node == 2 else VERSION)
         host = replace(host, findings=(finding,) if finding and node == 2 else ())
         return {"statuses": (KeptStatus(NAME, pack(HostStatus(host, 7, guests)), is_fresh or node == 1),)}
 
@@ -231,6 +233,8 @@ FAULTS = [
     ("GUEST_CANNOT_MIGRATE", with_guest(finding=Finding("send", "its medium is missing", ("it's <b>",))), 2, ""),
     ("GUEST_CANNOT_MIGRATE", with_guest(finding=Finding("receive", "another CPU", ("it's <b>",))), 2, ""),
     ("GUEST_CANNOT_MIGRATE", with_guest(finding=Finding("unreached", "Permission denied", node=1)), 2, ""),
+    ("NOT_CHECKED", with_guest(finding=Finding("unchecked", "no answer")), 2, "journalctl -e -u 'corral-guests@*'"),
+    ("NOT_CHECKED", with_guest(service=1), 2, "systemctl try-restart 'corral-guests@*'"),
     ("GUEST_MISPLACED", with_guest(hosts=(1,)), 2, "corral guest migrate -- " + shell_word("it's <b>")),
     ("GUEST_EDIT_KEPT", with_guest(finding=Finding("edit", "/var/lib/web.xml", ("web",))), 2, "rm /var/lib/web.xml"),
     (

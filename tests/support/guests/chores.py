@@ -1,0 +1,205 @@
+"""Stories in which the work of an operator meets a fault: changed disks, drains, and the end of a protection."""
+
+import asyncio
+
+import pytest
+
+from corral import ClusterError
+from corral.guests.records import CANNOT_START, KEPT_EDIT, UNCHECKED
+from tests.support.guests import faults
+from tests.support.guests.faults import virsh
+from tests.support.guests.libvirt import SECRET
+from tests.support.guests.stories import nodes_of, runs_within
+
+
+async def drain(host):
+    while (await host.request("drain")).lines:
+        pass
+
+
+def findings_of(host):
+    return [each.kind for each in host.service.me.findings]
+
+
+async def an_old_definition_that_is_stored_again_starts_no_old_image(world):
+    """The disk is copied, and a tool of the operator then defines the guest from its former XML."""
+    for fault in (faults.qemu_crashes, faults.all_power_lost, faults.host_shuts_down):
+        name, host = fault.__name__, world.hosts[1]
+        await world.add_guest(name, 1, hosts=(1,))
+        await virsh(host, "change", name, "snapshot")
+        former = host.libvirt.domains[name].stored
+        await virsh(host, "switch_image", name, f"/data/new/{name}")
+        await virsh(host, "define", former)
+        await asyncio.sleep(5)
+        with fault(world, host):
+            await asyncio.sleep(30)
+        await runs_within(world, name, 120)
+        assert former in host.edits.values(), "GUEST-9"
+    await asyncio.sleep(5)
+    world.check_marks()
+
+
+async def an_edit_of_the_disks_counts_after_a_shutdown(world):
+    await world.add_guest("g", 1)
+    host = world.hosts[1]
+    await virsh(host, "define", host.libvirt.domains["g"].stored.replace("/data/g", "/data/new/g"))
+    await asyncio.sleep(5)
+    await virsh(host, "stop", "g")
+    world.images["g"] = "/data/new/g"
+    await asyncio.sleep(5)
+    await host.request("start", "g")
+    await runs_within(world, "g", 5)
+    assert not host.edits
+
+
+async def an_edit_before_a_hot_plug_is_kept(world):
+    await world.add_guest("g", 1)
+    await virsh(world.hosts[1], "change", "g", "edit")
+    await asyncio.sleep(5)
+    await virsh(world.hosts[1], "plug", "g")
+    await asyncio.sleep(5)
+    with faults.power_lost(world, world.hosts[1]):
+        await runs_within(world, "g", 110)
+    await asyncio.sleep(40)
+    world.check_marks()
+    assert findings_of(world.hosts[1]) == [KEPT_EDIT]
+
+
+async def slow_images_delay_no_other_guest(world):
+    for name in ("hangs", "slow", "quick"):
+        await world.add_guest(name, 1)
+    world.slow_images = {"hangs": 1e6, "slow": 8}
+    for name in world.records:
+        await virsh(world.hosts[1], "switch_image", name, f"/data/new/{name}")
+    await asyncio.sleep(60)
+    assert "/data/new/hangs" in world.shown()["hangs"].risk, "GUEST-4: it would start from its former image"
+    assert findings_of(world.hosts[1]) == [CANNOT_START, UNCHECKED]
+    world.hosts[1].power_off()
+    for name in ("slow", "quick"):
+        await runs_within(world, name, 110)
+
+
+async def a_start_does_not_pass_over_a_home_that_records_nothing(world):
+    await world.add_guest("g", 1)
+    host = world.hosts[1]
+    await host.request("stop", "g")
+    with faults.service_stopped(world, host):
+        await asyncio.sleep(10)
+        world.images["g"] = "/data/new/g"
+        await virsh(host, "define", host.libvirt.domains["g"].stored.replace("/data/g", "/data/new/g"))
+        with pytest.raises(ClusterError, match="its definition is on h1"):
+            await world.hosts[2].request("start", "g")
+    await asyncio.sleep(10)
+    await world.hosts[2].request("start", "g")
+    await runs_within(world, "g", 5)
+
+
+async def a_halted_guest_continues_when_its_damaged_record_is_removed(world):
+    await world.add_guest("g", 1)
+    world.records["g"] = "it is damaged"
+    with faults.switch_reboots(world, None):
+        await asyncio.sleep(90)
+    await asyncio.sleep(30)
+    assert not world.executing("g")
+    await world.hosts[2].request("unprotect", "g")
+    await runs_within(world, "g", 10)
+    await asyncio.sleep(40)
+    assert (len(world.starts), world.hosts[1].resets_at) == (1, None)
+
+
+async def a_fenced_host_continues_no_guest_that_was_unprotected(world):
+    await world.add_guest("g", 1)
+    world.hosts[1].fail_mount = lambda: None  # The mount of its disk has not noticed the fence yet.
+    with faults.isolated(world, world.hosts[1]):
+        await runs_within(world, "g", 110, not_on=1)
+        await asyncio.sleep(5)
+        await world.executing("g")[0].request("unprotect", "g")
+    await asyncio.sleep(30)
+    assert len(world.with_qemu("g")) == 1
+
+
+async def a_host_returns_around_the_start_of_its_guest(world):
+    await world.add_guest("g", 1)
+    for seconds in (88, 89.5, 90, 90.5, 91, 91.5, 93):
+        (host,), fences = world.executing("g"), len(world.history)
+        host.kills = False
+        with faults.isolated(world, host):
+            while len(world.history) == fences:  # noqa: ASYNC110
+                await asyncio.sleep(0.1)
+            await asyncio.sleep(seconds)
+        await runs_within(world, "g", 90)
+        await asyncio.sleep(20)
+        assert (len(world.with_qemu("g")), world.resets) == (1, [])
+
+
+async def a_guest_that_stands_still_is_shown(world):
+    await world.add_guest("hangs", 1)
+    await world.add_guest("broken", 2)
+    world.hosts[2].libvirt.domains["broken"].pause = "QEMU has paused it"
+    world.slow_images = {"hangs": 1e6}
+    with faults.qemu_crashes(world, world.hosts[1]):
+        await asyncio.sleep(160)
+    assert (world.shown()["hangs"].state, world.shown()["broken"].state) == ("waiting", "paused")
+    assert "has been starting on h1" in world.shown()["hangs"].why
+
+
+async def a_drain_moves_all_guests_that_can_move(world):
+    await world.add_guest("bound", 1, priority=90, hosts=(1,))
+    await world.add_guest("free", 1)
+    with pytest.raises(ClusterError, match="the guest bound cannot migrate"):
+        await drain(world.hosts[1])
+    assert (nodes_of(world, "bound"), nodes_of(world, "free")) == ([1], [2])
+
+
+async def a_drain_forgets_the_errors_of_an_interrupted_one(world):
+    await world.add_guest("g", 1, devices=SECRET)
+    with faults.secret_lost(world, world.hosts[2]), faults.secret_lost(world, world.hosts[3]):
+        assert "Secret not found" in (await world.hosts[1].request("drain")).lines[0]
+    await asyncio.sleep(400)
+    await drain(world.hosts[1])
+    assert nodes_of(world, "g") == [2]
+
+
+async def a_drain_waits_for_a_guest_that_arrives(world):
+    await world.add_guest("g", 1)
+    first = asyncio.create_task(drain(world.hosts[1]))
+    while not world.records["g"].runner_on(2):  # noqa: ASYNC110
+        await asyncio.sleep(0.01)
+    await asyncio.gather(first, drain(world.hosts[2]))
+    assert (nodes_of(world, "g"), world.records["g"].returns_to) == ([3], 1)
+
+
+async def a_busy_guest_leaves_the_others_time_before_a_shutdown(world):
+    await world.add_guest("busy", 1, priority=90, mebibytes=4096)
+    for name in "abc":
+        await world.add_guest(name, 1)
+    world.never_converge.add("busy")
+    world.hosts[1].stop_keeper(with_host=True)
+    await asyncio.sleep(320)
+    assert [name for name, record in world.records.items() if record.restarts] == ["busy"]
+
+
+async def a_keeper_with_another_device_feeds_the_armed_one(world):
+    await world.add_guest("g", 1)
+    world.hosts[1].watchdog = "/dev/watchdog1"
+    with faults.keeper_crashes(world, world.hosts[1]):
+        await asyncio.sleep(60)
+    assert (nodes_of(world, "g"), world.resets) == ([1], [])
+
+
+STORIES = (
+    an_old_definition_that_is_stored_again_starts_no_old_image,
+    an_edit_of_the_disks_counts_after_a_shutdown,
+    an_edit_before_a_hot_plug_is_kept,
+    slow_images_delay_no_other_guest,
+    a_start_does_not_pass_over_a_home_that_records_nothing,
+    a_halted_guest_continues_when_its_damaged_record_is_removed,
+    a_fenced_host_continues_no_guest_that_was_unprotected,
+    a_host_returns_around_the_start_of_its_guest,
+    a_guest_that_stands_still_is_shown,
+    a_drain_moves_all_guests_that_can_move,
+    a_drain_forgets_the_errors_of_an_interrupted_one,
+    a_drain_waits_for_a_guest_that_arrives,
+    a_busy_guest_leaves_the_others_time_before_a_shutdown,
+    a_keeper_with_another_device_feeds_the_armed_one,
+)

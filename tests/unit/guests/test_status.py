@@ -1,0 +1,32 @@
+"""The statuses from which all tools show the guests."""
+
+from random import Random
+
+from corral import ProgramStatus
+from corral.api.host import STATUS_MAX
+from corral.guests.records import PAUSED, Finding, Host, Restart
+from corral.guests.status import GuestStatus, HostStatus, overview, pack
+
+
+def test_thousands_of_guests_fit_with_their_newest_restarts():
+    rng = Random(0)
+
+    def guest(number):
+        times = sorted(rng.randrange(1 << 30) for _ in range(3))
+        restarts = tuple(Restart(at, rng.randrange(32), rng.randrange(32), "its host has failed") for at in times)
+        return GuestStatus(f"vm{number}", "running", rng.randrange(32), restarts=restarts, version=rng.randrange(99))
+
+    def newest(guests):
+        return sorted(restart.at for each in guests for restart in each.restarts)[-500:]
+
+    guests = tuple(map(guest, range(4000)))
+    packed = pack(HostStatus(Host(1, "boot", 1), 7, guests))
+    shown = overview({1: ProgramStatus(packed, is_fresh=True)}).guests
+    assert len(packed) <= STATUS_MAX
+    assert (len(shown), newest(shown)) == (4000, newest(guests))
+
+
+def test_a_halted_guest_is_shown_without_its_record():
+    host = Host(1, "boot", 1, findings=(Finding(PAUSED, "it is halted", ("web",)),))
+    shown = overview({1: ProgramStatus(pack(HostStatus(host, 7, ())), is_fresh=True)}).guests
+    assert shown == [GuestStatus("web", "paused", 1, why="it is halted")]
