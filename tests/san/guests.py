@@ -6,7 +6,7 @@ import time
 
 from tests.san.stage import Stage
 from tests.support.san.rig import wait_for
-from tests.support.san.shape import TARGET
+from tests.support.san.shape import CONTROL, TARGET, address
 from tests.support.san.writers import mountpoint
 
 UNIT = "'corral-guests@*'"
@@ -169,3 +169,50 @@ def reboot(stage: Stage) -> None:
     assert "was shut down" not in stage.rig.run(old, "corral guest list --json")
     assert "the guest web is back" in stage.rig.run(old, f"corral node resume {old} 2>&1", 300)
     assert stage.rig.run(old, "virsh domstate --reason web").strip() == "running (migrated)"
+
+
+def own_network(stage: Stage) -> None:
+    """Health names a way that does not work. A migration then uses another network, without ssh and with a limit."""
+    rig, old = stage.rig, host_of(stage)
+    new = min(stage.nodes - {old})
+
+    def serve(node: int, options: str) -> None:
+        script = f"""
+            cd /run/systemd/system; mkdir -p corral-guests@.service.d
+            printf '%s\\n' '[Service]' 'Environment="OPTIONS={options}"' > corral-guests@.service.d/options.conf
+            systemctl daemon-reload; systemctl restart {UNIT}
+        """
+        rig.run(node, script, 300)
+
+    serve(old, "--migration-unencrypted --migration-bandwidth 3M")
+    serve(new, f"--uri qemu+ssh://{address(new, CONTROL)}:23/system")
+    stage.expect_words(old, "health", "GUEST_CANNOT_MIGRATE: guests would fail to migrate from .* Connection refused")
+    serve(new, f"--migration-address {address(new, CONTROL)}")
+    stage.recover()
+    rig.run(old, "virt-admin daemon-log-filters 2:qemu.qemu_monitor; virt-admin daemon-log-outputs 2:file:/tmp/monitor")
+    rig.run(old, f"corral guest migrate web {new}", 300)
+    assert f'"max-bandwidth":{3 << 20}' in rig.run(old, "grep max-bandwidth /tmp/monitor")
+    assert f"{address(new, CONTROL)}:49152" in "".join(rig.run_on_nodes("ss --tcp --all --numeric"))
+    for node in (old, new):
+        serve(node, "")
+
+
+def upgraded(stage: Stage) -> None:
+    """The guest outlasts `corral upgrade`, migrates between services of both versions, and is still protected."""
+    rig = stage.rig
+    rig.run_on_nodes("systemctl enable --now corral-guests@lun1")
+    protect(stage)
+    stage.recover()
+    before = running_on(stage)
+    assert "2 nodes upgraded" in stage.corral.operate("upgrade")
+    stage.expect_words(1, "health", "corral-guests has an earlier version")
+    rig.run(1, f"systemctl try-restart {UNIT}", 120)
+    stage.expect_words(1, "health", r"^HEALTH_WARNING: NOT_CHECKED \(node 2\)$")
+    assert running_on(stage) == before
+    rig.run(1, "corral guest migrate web 2; corral guest migrate web 1", 600)
+    rig.run(2, f"systemctl try-restart {UNIT}", 120)
+    stage.recover()
+    stage.may_fail(1)
+    rig.power_off(1)
+    restarts_elsewhere(stage, 1, time.time())
+    rig.power_on(1)

@@ -34,6 +34,7 @@ PROXMOX: Final = Setup("proxmox", Shape(3, "queue", ("plain", "plain")), proxmox
 GUESTS: Final = Setup("guests", Shape(3, "queue", ("plain",), memory_mib=1024), libvirt=True)
 # Continuous integration plays one story of each of these two on a single small rig.
 PLATFORMS: Final = Setup("platforms", Shape(2, "queue", ("plain",), memory_mib=1024), proxmox=True, libvirt=True)
+RELEASED_GUESTS: Final = Setup("released-guests", PLATFORMS.shape, libvirt=True, release="2298fd2")
 BY_PIP: Final = Setup("by-pip", Shape(2, "single", ("plain",)), installed=False)
 DEAD_LUN: Final = Setup(
     "dead-lun",
@@ -99,6 +100,8 @@ STORIES: Final = {
     "switch-reboots": guests.switch_reboots,
     "restarts": guests.restarts,
     "host-reboots": guests.reboot,
+    "own-network": guests.own_network,
+    "upgraded": guests.upgraded,
     "comes-late": deadlun.comes_late,
     "repaired": deadlun.is_repaired,
     "replaced": deadlun.is_replaced,
@@ -129,11 +132,13 @@ PLAN: Final = {
     CHANGING: ("node-added", "", ""),
     PROXMOX: ("weekly-jobs health catch-up majority-lost", "", ""),
     GUESTS: (
-        "host-isolated restarts keeper-hangs outages switch-reboots host-without-paths host-lost host-reboots",
+        "host-reboots own-network switch-reboots host-isolated restarts keeper-hangs outages host-without-paths "
+        "host-lost",
         "",
         "",
     ),
     PLATFORMS: ("health host-lost", "", ""),
+    RELEASED_GUESTS: ("upgraded", "", ""),
     BY_PIP: ("power-lost", "", ""),
     DEAD_LUN: ("comes-late repaired replaced", "", ""),
 }

@@ -2,6 +2,7 @@
 
 import re
 import shlex
+import shutil
 import subprocess
 import sys
 from collections.abc import Callable
@@ -44,6 +45,7 @@ class Setup(NamedTuple):
     proxmox: bool = False  # The nodes look like hosts of Proxmox VE, and run its corosync on two networks.
     libvirt: bool = False  # The nodes run libvirtd.
     spare_luns: int = 0  # The last so many LUNs are left to the scenarios.
+    release: str = ""  # The nodes and `corral init` have the version of this commit.
 
     @property
     def pause(self) -> float:
@@ -65,10 +67,11 @@ class Corral:
         self.timers = timers
         self.source = source
         self.nodes = rig.shape.node_numbers
+        self._release: list[str] = []  # These variables let the operator run the version of `setup.release`.
 
     def _command(self, *words: object) -> list[object]:
         compiling = ["env", "--unset=CORRAL_PURE", f"XDG_CACHE_HOME={builds.KEPT}"] * self.setup.compiled
-        return [*self.rig.enter(), *compiling, CORRAL, *map(str, words)]
+        return [*self.rig.enter(), *self._release, *compiling, CORRAL, *map(str, words)]
 
     def _as_operator(self, *words: object) -> "subprocess.CompletedProcess[str]":
         return subprocess.run(self._command(*words), capture_output=True, text=True, timeout=INIT_SECONDS)
@@ -113,7 +116,11 @@ class Corral:
             self._start_proxmox()
         if self.setup.libvirt:
             self.rig.run_on_nodes(LIBVIRT)
-        if self.setup.installed:
+        if self.setup.release:
+            self.rig.install(source=(wheel := builds.released_wheel(self.setup.release)))
+            shutil.unpack_archive(wheel, self.rig.directory / "release", "zip")
+            self._release = [f"PYTHONPATH={self.rig.directory}/release"]
+        elif self.setup.installed:
             self.rig.install(source=self.source)
         for _ in range(INIT_CALLS):
             done = self.init(*options)
@@ -125,6 +132,7 @@ class Corral:
         assert f'agent = "{self.setup.agent}"' in self.rig.run(1, "cat /etc/corral/cluster.toml"), done.stdout
         for lun in self.setup.luns[1:]:
             self.add_datastore(lun)
+        self._release = []
 
     def _start_proxmox(self) -> None:
         hosts = {names.host_name(n): [names.address(n, CLUSTER), names.address(n, CONTROL)] for n in self.nodes}
