@@ -39,10 +39,12 @@ class Sent(msgspec.Struct, frozen=True):
 
 
 class Notifier(msgspec.Struct, frozen=True):
-    """The status of one node. `error` is the last failure of its program."""
+    """The status of one node. `error` is the last failure of its program. Among the nodes with an error, the one
+    with the lowest `turn` tries next."""
 
     sent: Sent
     error: str = ""
+    turn: int = 0
 
 
 class Notice(NamedTuple):
@@ -61,9 +63,10 @@ def notifiers(statuses: Mapping[NodeId, ProgramStatus]) -> dict[NodeId, Notifier
 
 
 def sender(statuses: Mapping[NodeId, ProgramStatus]) -> NodeId:
-    """Returns the node that sends the notices, or 0. One whose program has failed leaves that to the others."""
+    """Returns the node that sends the notices, or 0. It is the lowest node whose program has not failed. If the
+    programs of all nodes have failed, the nodes take turns."""
     fresh = {node: each for node, each in notifiers(statuses).items() if statuses[node].is_fresh}
-    return min(fresh, key=lambda node: (bool(fresh[node].error), node), default=0)
+    return min(fresh, key=lambda node: (fresh[node].turn if fresh[node].error else -1, node), default=0)
 
 
 def _checksum(*facts: object) -> int:

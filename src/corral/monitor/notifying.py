@@ -72,6 +72,7 @@ class Notifying:
         self._program: Final = program
         self._sent = Sent(since=int(time.time()) - RECENT_S)
         self._error = ""
+        self._turn = 0
         self._failed_at = -float(ERROR_S)
         self._due: set[str] = set()
 
@@ -95,7 +96,8 @@ class Notifying:
         await self._publish()
         async with asyncio.timeout(ASK_S):
             found, me = await statuses(self._corrald, NAME), (await MEMBERSHIP.ask(self._corrald)).node
-        known = (self._sent, *(each.sent for each in notices.notifiers(found).values()))
+        notifiers = notices.notifiers(found).values()
+        known = (self._sent, *(each.sent for each in notifiers))
         self._sent = max(known, key=lambda each: each.serial)
         earlier, self._due = self._due, set()
         if notices.sender(found) != me or waited < PROGRAM_S:
@@ -107,6 +109,7 @@ class Notifying:
             self._error = await run_program(self._program, snapshot, notice.document)
             if self._error:
                 self._failed_at = time.monotonic()
+                self._turn = 1 + max(each.turn for each in notifiers)
                 log.error("a notice is not sent: %s", self._error)
             else:
                 self._sent = notice.sent
@@ -114,5 +117,5 @@ class Notifying:
             await self._publish()
 
     async def _publish(self) -> None:
-        status = msgspec.json.encode(Notifier(self._sent, self._error))
+        status = msgspec.json.encode(Notifier(self._sent, self._error, self._turn))
         await asyncio.wait_for(set_status(self._corrald, NAME, status, VALID_S), ASK_S)

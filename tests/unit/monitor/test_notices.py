@@ -118,3 +118,15 @@ def test_another_node_sends_the_notice_of_a_program_that_fails(cluster, monkeypa
     cluster.nodes[1], cluster.snapshot = Notifying(1, program), with_wrong_clock(2)
     assert len(cluster.looks(5)) == 1
     assert cluster.errors() == {1: error}
+
+
+def test_the_nodes_take_turns_when_the_programs_of_all_have_failed(cluster, monkeypatch, tmp_path):
+    server = tmp_path / "server"
+    program = ["sh", "-c", 'test -e "$0" && cat >> "$1"', str(server), str(cluster.mailbox)]
+    cluster.nodes = {1: Notifying(1, ["false"]), 2: Notifying(2, program)}
+    cluster.snapshot = with_wrong_clock(2)
+    assert (cluster.looks(), set(cluster.errors())) == ([], {1, 2})
+    server.touch()
+    later = time.monotonic() + notifying.PROGRAM_S + 1
+    monkeypatch.setattr(notifying, "time", SimpleNamespace(time=time.time, monotonic=lambda: later))
+    assert (len(cluster.looks()), set(cluster.errors())) == (1, {1})
