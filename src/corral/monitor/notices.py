@@ -77,7 +77,7 @@ def of_health(verdict: Verdict, sent: Sent) -> Notice | None:
     """Returns a notice if the status or the set of failed checks has changed. A failed notice causes no further one."""
     checks = tuple(each for each in verdict.checks if each.code is not CheckCode.NOTICE_FAILED)
     verdict = Verdict(checks[0].severity if checks else Health.OK, checks)
-    keys = sorted({(each.code, each.node or 0, getattr(each.fields, "guest", "")) for each in checks})
+    keys = sorted((each.code, each.node or 0, getattr(each.fields, "guest", "")) for each in checks)
     if (checksum := _checksum(keys) if keys else 0) == sent.checks:
         return None
     facts = {"status": verdict.status, "previous": sent.status, "checks": checks}

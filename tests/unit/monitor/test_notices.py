@@ -6,6 +6,7 @@ import time
 from types import SimpleNamespace
 
 import pytest
+from msgspec.structs import replace
 
 from corral.api.host import ProgramStatus
 from corral.guests.records import NAME, Host, Restart
@@ -13,7 +14,7 @@ from corral.guests.status import GuestStatus, HostStatus, pack
 from corral.ipc.condition import KeptStatus
 from corral.monitor import notices, notifying
 from corral.monitor.notifying import Notifying
-from tests.support.verdicts import snapshot_of, state_of
+from tests.support.verdicts import MOUNT, snapshot_of, state_of
 
 HOSTILE = "it's <b>\"$(reboot)`x`"
 
@@ -130,3 +131,11 @@ def test_the_nodes_take_turns_when_the_programs_of_all_have_failed(cluster, monk
     later = time.monotonic() + notifying.PROGRAM_S + 1
     monkeypatch.setattr(notifying, "time", SimpleNamespace(time=time.time, monotonic=lambda: later))
     assert (len(cluster.looks()), set(cluster.errors())) == (1, {1})
+
+
+def test_the_same_fault_of_a_second_filesystem_is_sent(cluster):
+    for names in (["backup"], ["backup", "vms"], ["vms"]):
+        mounts = tuple(replace(MOUNT, filesystem=name, free_bytes=0) for name in names)
+        cluster.snapshot = snapshot_of({2: state_of(2, condition={"mounts": mounts})})
+        (notice,) = cluster.looks()
+        assert [each["fields"]["filesystem"] for each in notice["checks"]] == names
