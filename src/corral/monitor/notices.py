@@ -6,7 +6,7 @@ newest `Sent` and the present state of the cluster.
 """
 
 import zlib
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
@@ -69,6 +69,13 @@ def sender(statuses: Mapping[NodeId, ProgramStatus]) -> NodeId:
     return min(fresh, key=lambda node: (fresh[node].turn if fresh[node].error else -1, node), default=0)
 
 
+def merged(known: Sequence[Sent]) -> Sent:
+    """Returns the newest `Sent` with the restarts of all, because each part of a split cluster has sent its own."""
+    newest = max(known, key=lambda each: each.serial)
+    missing = {number for each in known for number in each.restarts}.difference(newest.restarts)
+    return replace(newest, restarts=(*sorted(missing), *newest.restarts)[-RESTARTS_MAX:])
+
+
 def _checksum(*facts: object) -> int:
     return zlib.crc32(msgspec.json.encode(facts))
 
@@ -97,7 +104,7 @@ def of_restarts(snapshot: Snapshot, sent: Sent) -> Notice | None:
     ]
     lines = [f"the guest {each['guest']} was restarted on {each['to']}: {each['cause']}" for each in restarts]
     lines = [f"{len(lines)} guests were restarted", *lines] if lines[1:] else lines
-    numbers = (*sent.restarts, *new)[-RESTARTS_MAX:]
+    numbers = (*(number for number in sent.restarts if number not in last), *last)[-RESTARTS_MAX:]
     return _notice("restart", lines, {"restarts": restarts}, replace(sent, restarts=numbers))
 
 

@@ -97,8 +97,7 @@ class Notifying:
         async with asyncio.timeout(ASK_S):
             found, me = await statuses(self._corrald, NAME), (await MEMBERSHIP.ask(self._corrald)).node
         notifiers = notices.notifiers(found).values()
-        known = (self._sent, *(each.sent for each in notifiers))
-        self._sent = max(known, key=lambda each: each.serial)
+        self._sent = notices.merged([self._sent, *(each.sent for each in notifiers)])
         earlier, self._due = self._due, set()
         if notices.sender(found) != me or waited < PROGRAM_S:
             return

@@ -139,3 +139,21 @@ def test_the_same_fault_of_a_second_filesystem_is_sent(cluster):
         cluster.snapshot = snapshot_of({2: state_of(2, condition={"mounts": mounts})})
         (notice,) = cluster.looks()
         assert [each["fields"]["filesystem"] for each in notice["checks"]] == names
+
+
+def test_a_restart_is_not_sent_again_when_a_partition_ends(cluster):
+    nodes, restarted = cluster.nodes, with_restarts(int(time.time()))
+    for part, cluster.snapshot in (((1,), with_wrong_clock(2)), ((2, 3), restarted)):
+        cluster.nodes, cluster.statuses = {node: nodes[node] for node in part}, {}
+        assert len(cluster.looks()) == 1
+    cluster.nodes = nodes
+    assert [each["summary"] for each in cluster.looks()] == ["HEALTH_OK"]
+
+
+def test_a_restart_is_not_sent_again_after_many_restarts_of_another_guest(cluster, monkeypatch):
+    monkeypatch.setattr(notices, "RESTARTS_MAX", 3)
+    now, sent = int(time.time()), []
+    for later in range(4):
+        cluster.snapshot = with_restarts(now, now + later)
+        sent += [each["guest"] for notice in cluster.looks() for each in notice["restarts"]]
+    assert sent.count(f"{HOSTILE}0") == 1
