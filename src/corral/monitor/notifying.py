@@ -6,7 +6,7 @@ import os
 import signal
 import time
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from typing import Any, BinaryIO, Final, final
 
 import msgspec
@@ -27,6 +27,7 @@ VALID_S: Final = 2 * PROGRAM_S  # Another node sends the notices if this one has
 RECENT_S: Final = 600  # The first node that runs the command also reports the restarts within this time before.
 ERROR_S: Final = 86400  # Health reports a failure of the program for so long, unless it succeeds earlier.
 ERROR_MAX: Final = 300
+PIPE_BYTES: Final = 1 << 20  # One read of this size empties a pipe.
 
 log = logging.getLogger("corral.notify")
 
@@ -36,15 +37,43 @@ def _in_memory() -> BinaryIO:
     return open(os.memfd_create("notice"), "w+b")
 
 
+@final
+class _ErrorPipe:
+    """A pipe for the error output of the program, of which only the last ERROR_MAX bytes are kept. It is read until all
+    writers have closed it. Otherwise SIGPIPE would kill a child that delivers the notice in the background."""
+
+    def __init__(self) -> None:
+        self._reader, self.writer = os.pipe()
+        self._tail = b""
+        os.set_blocking(self._reader, False)
+        asyncio.get_running_loop().add_reader(self._reader, self._read)
+
+    def _read(self) -> None:
+        with suppress(BlockingIOError):
+            if data := os.read(self._reader, PIPE_BYTES):
+                self._tail = (self._tail + data)[-ERROR_MAX:]
+            else:
+                asyncio.get_running_loop().remove_reader(self._reader)
+                os.close(self._reader)
+
+    def last_line(self) -> str:
+        """Returns the last line so far. Call this before `close`."""
+        self._read()
+        return excerpt(self._tail.decode(errors="replace").strip().rpartition("\n")[2], ERROR_MAX)
+
+    def close(self) -> None:
+        os.close(self.writer)
+
+
 async def run_program(program: Sequence[str], snapshot: Snapshot, document: Mapping[str, Any]) -> str:
     """Gives a notice to the program as one line of JSON on its standard input. Returns its failure, or ""."""
     origin = {"cluster": snapshot.membership.cluster, "node": snapshot.name_of(snapshot.asked), "at": int(time.time())}
     try:
-        with _in_memory() as given, _in_memory() as errors:
+        with _in_memory() as given, closing(_ErrorPipe()) as errors:
             given.write(msgspec.json.encode({**document, **origin}) + b"\n")
             given.seek(0)
             process = await asyncio.create_subprocess_exec(
-                *program, stdin=given, stdout=asyncio.subprocess.DEVNULL, stderr=errors, start_new_session=True
+                *program, stdin=given, stdout=asyncio.subprocess.DEVNULL, stderr=errors.writer, start_new_session=True
             )
             try:
                 status = await asyncio.wait_for(process.wait(), PROGRAM_S)
@@ -55,8 +84,7 @@ async def run_program(program: Sequence[str], snapshot: Snapshot, document: Mapp
                     with suppress(ProcessLookupError, TimeoutError):  # A killed program may still wait for a disk.
                         os.killpg(process.pid, signal.SIGKILL)
                         await asyncio.wait_for(process.wait(), ASK_S)
-            errors.seek(max(0, errors.seek(0, os.SEEK_END) - ERROR_MAX))
-            last = excerpt(errors.read(ERROR_MAX).decode(errors="replace").strip().rpartition("\n")[2], ERROR_MAX)
+            last = errors.last_line()
     except OSError as error:
         return f"{program[0]} cannot be run: {error.strerror}"
     return (f"{program[0]} has ended with status {status}" + f": {last}" * bool(last)) * bool(status)

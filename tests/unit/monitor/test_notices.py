@@ -14,6 +14,7 @@ from corral.guests.status import GuestStatus, HostStatus, pack
 from corral.ipc.condition import KeptStatus
 from corral.monitor import notices, notifying
 from corral.monitor.notifying import Notifying
+from tests.support.real.stories import until
 from tests.support.verdicts import MOUNT, snapshot_of, state_of
 
 HOSTILE = "it's <b>\"$(reboot)`x`"
@@ -157,3 +158,20 @@ def test_a_restart_is_not_sent_again_after_many_restarts_of_another_guest(cluste
         cluster.snapshot = with_restarts(now, now + later)
         sent += [each["guest"] for notice in cluster.looks() for each in notice["restarts"]]
     assert sent.count(f"{HOSTILE}0") == 1
+
+
+def test_only_the_end_of_the_error_output_of_a_program_is_kept():
+    script = "yes | head -c 5000000 >&2; echo kept $(stat -Lc %s /proc/$$/fd/2) >&2; exit 1"
+    error = asyncio.run(notifying.run_program(["sh", "-c", script], snapshot_of(), {}))
+    assert error == "sh has ended with status 1: kept 0"
+
+
+def test_a_child_of_the_program_may_deliver_the_notice_later(tmp_path):
+    script = 'cd "$0"; (timeout 20 sh -c "until [ -e go ]; do sleep .05; done" && echo late >&2 && touch sent) &'
+
+    async def run():
+        assert await notifying.run_program(["sh", "-c", script, str(tmp_path)], snapshot_of(), {}) == ""
+        (tmp_path / "go").touch()
+        await asyncio.to_thread(until, (tmp_path / "sent").exists, "the delivery")
+
+    asyncio.run(run())
