@@ -123,6 +123,7 @@ class Cluster(_Messaging):
         self._world: RealWorld
         self._link: Link
         self._spaces: dict[str, ConnectedSpace] = {}
+        self._mount_waits: own_host.MountWaits = {}
         self._forked = False
 
     async def _open(self) -> None:
@@ -188,7 +189,7 @@ class Cluster(_Messaging):
     def mount_changes(self) -> AsyncIterator[tuple[Mount, ...]]:
         """Yields what `mounts` returns, now and when a mount has begun, failed or ended. A mount that only stalls shows
         within a minute. A state that lasts for a moment may be left out."""
-        return own_host.mount_changes(self._link)
+        return own_host.mount_changes(self._link, self._mount_waits)
 
     async def set_status(self, name: str, data: bytes | None, *, valid: Seconds = 60) -> None:
         """Leaves a status with this node's corrald, or removes it with None. `corral health` warns unless it is set

@@ -17,6 +17,8 @@ from corral.ipc.condition import MountCondition, MountState
 
 POLL_SECONDS: Final = 5
 
+MountWaits = dict[int | None, asyncio.Task[int]]  # These are the open questions `mounts.next`, by their argument.
+
 
 async def state(corrald: Askable) -> HostState:
     found = await HOST.ask(corrald)
@@ -31,17 +33,41 @@ async def mounts(corrald: Askable) -> tuple[Mount, ...]:
     )
 
 
-async def mount_changes(corrald: Askable) -> AsyncIterator[tuple[Mount, ...]]:
+async def mount_changes(corrald: Askable, waits: MountWaits) -> AsyncIterator[tuple[Mount, ...]]:
+    """Implements `Cluster.mount_changes`. All calls for one connection must pass the same `waits`."""
     stamp, last = None, None
     while True:
         try:
-            stamp = await NEXT_MOUNTS.ask(corrald, seen=stamp)
+            stamp = await _next_stamp(corrald, waits, stamp)
+            if stamp is None and last is not None:
+                await asyncio.sleep(POLL_SECONDS)
+            found = await mounts(corrald)
         except NotMember:  # corrald restarts, and the next question waits for it.
-            stamp = None
-        except ClusterError:  # An unprivileged user, or a corrald without MOUNT_CHANGES, gets no notification.
-            await asyncio.sleep(0 if last is None else POLL_SECONDS)
-        if last != (last := await mounts(corrald)):
-            yield last
+            stamp, found = None, await mounts(corrald)
+        if last != (last := found):
+            yield found
+
+
+async def _next_stamp(corrald: Askable, waits: MountWaits, seen: int | None) -> int | None:
+    """Waits for the answer to `mounts.next`. Returns None for an unprivileged user, or a corrald without MOUNT_CHANGES.
+
+    Callers share the question, because corrald keeps a cancelled one open and limits their number per connection."""
+
+    def forget(task: asyncio.Task[int]) -> None:
+        del waits[seen]
+        if not task.cancelled():
+            task.exception()  # Otherwise asyncio logs the error if all callers were cancelled.
+
+    if seen not in waits:
+        waits[seen] = asyncio.create_task(NEXT_MOUNTS.ask(corrald, seen=seen))
+        waits[seen].add_done_callback(forget)
+    await asyncio.wait((question := waits[seen],))
+    try:
+        return question.result()
+    except NotMember:
+        raise
+    except ClusterError:
+        return None
 
 
 def _state_of(mount: MountCondition) -> Literal["working", "waiting", "failed"]:

@@ -226,7 +226,7 @@ async def test_a_program_learns_at_once_that_a_mount_has_begun_or_died(cluster):
         return await cluster.oracle.nodes[2].answers(what, arguments)
 
     async def follow():
-        async for mounts in mount_changes(SimpleNamespace(ask=ask)):
+        async for mounts in mount_changes(SimpleNamespace(ask=ask), {}):
             seen.append([each.state for each in mounts])
 
     cluster.machine.running("corrald").spawn(follow(), "follow the mounts")
