@@ -10,6 +10,9 @@ from pathlib import Path
 
 import pytest
 
+from corral import sync
+from corral.guests.records import NAME, Host
+from corral.guests.status import GuestStatus, HostStatus, pack
 from corral.localcluster.layout import free_port
 from tests.integration.browser import CHROMIUM, DRIVER, Browser
 from tests.integration.commands import CORRAL, Local, command, local
@@ -130,6 +133,17 @@ def test_an_open_image_shows_with_its_datastore(local: Local, page: Browser, tmp
         assert "vms" in page.text("#datastores")
     finally:
         os.close(image)
+
+
+def test_guests_with_a_fault_come_first_and_share_its_cause(local: Local, page: Browser) -> None:
+    guests = (GuestStatus("a", "running", 1), *(GuestStatus(name, "waiting", 1, why="no memory") for name in "bc"))
+    with sync.connect(local.socket(1)) as cluster:
+        cluster.set_status(NAME, pack(HostStatus(Host(1, "boot", 1), 7, guests)))
+        try:
+            until(lambda: "no memory" in page.text("#protected"), "the guests")
+            assert page.text("#protected ul").splitlines() == ["✕ 2 guests (waiting): no memory", "b and c", "✓ a"]
+        finally:
+            cluster.set_status(NAME, None)
 
 
 def test_corrald_of_the_page_is_killed(local: Local, page: Browser) -> None:

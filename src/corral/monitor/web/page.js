@@ -649,22 +649,29 @@ function showProtected() {
   patch($("protected"), [...nodes].map(card));
 }
 
-// A guest that needs attention gets a line with the cause, and the others only their names.
+// Guests that need attention come first, with one entry for each cause. The others get only their names.
 function protectedCard(node, host, guests) {
   const used = sum(guests.filter((guest) => ["running", "paused"].includes(guest.state)), (guest) => guest.memory);
   const room = host ? `${size(used)} of ${size(host.memory)}` : "does not report";
-  const item = (guest) => {
-    const remark = guest.why || (guest.risk && `not protected: ${guest.risk}`);
+  const remarkOf = (guest) => guest.why || (guest.risk && `not protected: ${guest.risk}`);
+  const causes = {};
+  for (const guest of guests.filter(remarkOf)) (causes[`${guest.state} ${remarkOf(guest)}`] ??= []).push(guest);
+  const others = guests.filter((guest) => !remarkOf(guest)).map((guest) => [guest]);
+  const item = (group) => {
+    const [guest] = group;
+    const remark = remarkOf(guest);
+    const names = enumerate(group.map((each) => name(each.name)));
+    const [title, list] = group.length > 1 ? [count(group.length, "guest"), make("div", {}, names)] : [names, ""];
     const kind = guest.state === "running" && remark ? "warn" : (GUEST_KINDS[guest.state] ?? "warn");
     const words = guest.state === "running" ? "" : ` (${guest.state})`;
-    return make("li", { class: `${kind}${remark ? " long" : ""}` }, SIGNS[kind] ?? "○", " ", name(guest.name), words, remark && [": ", name(remark)]);
+    return make("li", { class: `${kind}${remark ? " long" : ""}` }, SIGNS[kind] ?? "○", " ", title, words, remark && [": ", name(remark)], list);
   };
   return make(
     "li",
     { class: "card" },
     make("h3", {}, node ? name(nameOf(node)) : "no host", node ? make("span", { class: "faint" }, room) : ""),
     host?.problem ? make("p", { class: "warn" }, "▲ takes no guests: ", name(host.problem)) : "",
-    make("ul", {}, guests.map(item)),
+    make("ul", {}, [...Object.values(causes), ...others].map(item)),
   );
 }
 
