@@ -187,8 +187,11 @@ class Cluster(_Messaging):
         return await own_host.mounts(self._link)
 
     def mount_changes(self) -> AsyncIterator[tuple[Mount, ...]]:
-        """Yields what `mounts` returns, now and when a mount has begun, failed or ended. A mount that only stalls shows
-        within a minute. A state that lasts for a moment may be left out."""
+        """Yields the mounts of this node at once, and again whenever a mount has begun, failed or ended.
+
+        The beginning and the end of a stall are reported within a minute. Changes are not queued, so a brief state may
+        be skipped. The iteration continues after a restart of corrald. It raises NotMember if corrald does not return,
+        and ClusterError if corrald cannot read the mount tables."""
         return own_host.mount_changes(self._link, self._mount_waits)
 
     async def set_status(self, name: str, data: bytes | None, *, valid: Seconds = 60) -> None:

@@ -1,8 +1,8 @@
 """Decides which notices are due, and which node sends them (`corral notify`). This is pure code.
 
-Each node that runs the command keeps a `Sent` as its status. So the nodes need no quorum and no disk to agree, and
-another one goes on where the sender has stopped. No notice waits in a queue: the next one is the difference between the
-newest `Sent` and the present state of the cluster.
+Each node that runs the command publishes a record of the notices so far (`Sent`) with `set_status`, and reads the
+records of the other nodes. This needs no quorum and no disk, and another node can continue when the sender fails.
+Notices are not queued. The next notice is the difference between that record and the present state of the cluster.
 """
 
 import zlib
@@ -24,7 +24,7 @@ from corral.monitor.steps import NextStep, Site
 from corral.monitor.verdict import CheckCode, Health, Verdict
 
 NAME: Final = "corral:notices"
-RESTARTS_MAX: Final = 4000  # A status has room for the numbers of so many restarts.
+RESTARTS_MAX: Final = 4000  # The checksums of this many restarts fit into one status.
 
 
 class Sent(msgspec.Struct, frozen=True):
@@ -48,7 +48,7 @@ class Notifier(msgspec.Struct, frozen=True):
 
 
 class Notice(NamedTuple):
-    """The JSON object for the program, and the state after that has succeeded."""
+    """`document` is the input of the operator's program. The node publishes `sent` when the program has succeeded."""
 
     document: dict[str, Any]
     sent: Sent
@@ -81,7 +81,8 @@ def _checksum(*facts: object) -> int:
 
 
 def of_health(verdict: Verdict, sent: Sent) -> Notice | None:
-    """Returns a notice if the status or the set of failed checks has changed. A failed notice causes no further one."""
+    """Returns a notice if a check has begun or ceased to fail since `sent`. NOTICE_FAILED is ignored, because a failed
+    notice would otherwise cause another one."""
     checks = tuple(each for each in verdict.checks if each.code is not CheckCode.NOTICE_FAILED)
     verdict = Verdict(checks[0].severity if checks else Health.OK, checks)
     keys = sorted((each.code, each.node or 0, getattr(each.fields, "guest", "")) for each in checks)
@@ -92,7 +93,7 @@ def of_health(verdict: Verdict, sent: Sent) -> Notice | None:
 
 
 def of_restarts(snapshot: Snapshot, sent: Sent) -> Notice | None:
-    """Returns one notice for all guests that run again after a failure."""
+    """Returns one notice for all running guests whose last restart is not in `sent`, or None."""
     running = (guest for guest in guests_in(snapshot).guests if guest.state == "running" and guest.restarts)
     last = {_checksum(guest.name, guest.restarts[-1]): (guest.name, guest.restarts[-1]) for guest in running}
     known, name = set(sent.restarts), snapshot.name_of

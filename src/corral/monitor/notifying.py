@@ -24,7 +24,7 @@ PERIOD_S: Final = 10
 PROGRAM_S: Final = 60  # The program is killed after this time, and a failed notice is repeated after it.
 ASK_S: Final = 10
 VALID_S: Final = 2 * PROGRAM_S  # Another node sends the notices if this one has been silent for so long.
-RECENT_S: Final = 600  # The first node that runs the command also reports the restarts within this time before.
+RECENT_S: Final = 600  # Restarts up to this long before the first start of the command are reported too.
 ERROR_S: Final = 86400  # Health reports a failure of the program for so long, unless it succeeds earlier.
 ERROR_MAX: Final = 300
 PIPE_BYTES: Final = 1 << 20  # One read of this size empties a pipe.
@@ -66,7 +66,7 @@ class _ErrorPipe:
 
 
 async def run_program(program: Sequence[str], snapshot: Snapshot, document: Mapping[str, Any]) -> str:
-    """Gives a notice to the program as one line of JSON on its standard input. Returns its failure, or ""."""
+    """Gives a notice to the program as one line of JSON on its standard input. Returns an error text, or ""."""
     origin = {"cluster": snapshot.membership.cluster, "node": snapshot.name_of(snapshot.asked), "at": int(time.time())}
     try:
         with _in_memory() as given, closing(_ErrorPipe()) as errors:
@@ -92,8 +92,10 @@ async def run_program(program: Sequence[str], snapshot: Snapshot, document: Mapp
 
 @final
 class Notifying:
-    """The loop of `corral notify` on one node. It sends a notice only if that was due at two looks in a row. So a brief
-    change causes none, and a node that has just become the sender first learns what the former one has sent."""
+    """The loop of `corral notify` on one node, which calls `look` every PERIOD_S seconds.
+
+    A notice is sent only if two consecutive calls find one of its kind due. This delay hides a brief change, and gives
+    a new sender the time to read the last status of the former sender."""
 
     def __init__(self, corrald: Askable, program: Sequence[str]) -> None:
         self._corrald: Final = corrald

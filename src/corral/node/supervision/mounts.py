@@ -138,8 +138,8 @@ class MountWatch:
             self._next_change = None
 
     async def next_stamp(self, seen: object) -> int:
-        """Returns a number that changes when a mount begins, serves, waits or ends. While that is `seen`, it waits for
-        up to STAMP_NS."""
+        """Returns a checksum of the mounts and their states, as soon as it differs from `seen`, which is the caller's
+        previous result. Returns the unchanged checksum after STAMP_NS."""
         until = self._world.now() + STAMP_NS
         while (stamp := self._stamp()) == seen and (left := until - self._world.now()) > 0:
             self._next_change = self._next_change or self._world.future()
