@@ -36,7 +36,8 @@ class Admission:
                 raise ClusterError(f"the records on {service.machine.datastore} cannot be used: {cause}") from None
 
     async def _expect(self, given: Definition) -> None:
-        """Notes that a migration begins. An earlier copy of the guest must be gone before that (GUEST-4)."""
+        """Notes that an incoming migration begins. It first waits until this host has removed its earlier definition of
+        the guest (GUEST-4)."""
         service = self._service
         if await service.store.get(given.uuid) is None:
             return
@@ -49,7 +50,8 @@ class Admission:
         service.incoming[given.uuid] = service.machine.clock()
 
     def _kind_of_start(self, given: Definition) -> Start:
-        """Returns the reason for a start. A migration with --offline is announced too, but only defines the guest."""
+        """Returns the cause of a guest's start. An announced migration counts only if the guest is not defined here,
+        because libvirt also announces a migration with --offline, which only defines the guest."""
         service = self._service
         announced = service.incoming.pop(given.uuid, None)
         is_announced = announced is not None and service.machine.clock() < announced + MARK_S
@@ -81,7 +83,8 @@ class Admission:
         await service.change(given.uuid, admitted)
 
     async def _fault_of_files(self, guest: Guest, given: Definition, start: Start) -> str:
-        """Returns a sentence about a file that is not the newest one, or not the shared one, or "" (GUEST-4)."""
+        """Returns a sentence about a file of the guest that may be outdated or is not on a datastore, or ""
+        (GUEST-4)."""
         service, known = self._service, guest.definition
         is_known = given.disks == known.disks
         if is_known and not known.obstacle and (reason := await service.store.misplaced(known, service.local.places())):

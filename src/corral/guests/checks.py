@@ -58,7 +58,7 @@ class Judgement(NamedTuple):
 
 
 def all_know_rules(hosts: Mapping[int, Host]) -> bool:
-    """Returns whether these services keep all fields of a record, which one without GUEST_RULES does not."""
+    """Returns whether the services of all these hosts are recent enough to keep every field of a guest's record."""
     return all(each.version >= VERSION for each in hosts.values())
 
 
@@ -143,8 +143,8 @@ class Checker:
         return {uuid: {kind: text[:TEXT_MAX] for kind, text in each.items() if text} for uuid, each in found.items()}
 
     async def lacks(self, wanted: Sequence[Definition]) -> dict[str, tuple[list[str], str]]:
-        """Returns for each guest the reasons why this host could not start it, and the reason why it could not receive
-        it in a migration. Raises ClusterError and OSError."""
+        """Returns two results for each guest, by UUID: the reasons why this host could not start the guest, and the
+        reason why the guest could not migrate here. Raises ClusterError and OSError."""
         found = await self._hypervisor.lacks(wanted)
         lacking = {each.uuid: [*filter(None, map(self._local.lack_of, each.datastores))] for each in wanted}
         uuids = {domain.name: uuid for uuid, domain in self._local.seen.domains.items()}
@@ -172,8 +172,8 @@ class Checker:
         return found
 
     async def watch_hosts(self) -> None:
-        """Tests regularly whether this host can connect to the libvirt of each other one, as a migration must. It does
-        so only while the cluster has a protected guest, and runs until it is cancelled."""
+        """Tests regularly whether this host can connect to the libvirt of each other host, because migrations need
+        that. It does so only while the cluster has a protected guest, and runs until it is cancelled."""
         while True:
             scene = self._scene()
             others = (

@@ -148,8 +148,8 @@ def needs(xml: str) -> Needs:
 
 
 def optional_media(xml: str) -> dict[str, str]:
-    """Returns the path of each medium without which libvirt would not start the guest. Each has the XML of its drive
-    with the policy that leaves the drive empty instead."""
+    """Maps the path of each CD or floppy without a startupPolicy to new XML for its drive. With that XML, libvirt
+    starts the guest even if the medium is missing."""
     found = {}
     for disk in _root(xml).iterfind("devices/disk"):
         source = disk.find("source[@file]")
@@ -217,7 +217,7 @@ def is_part(packed: bytes, whole: bytes) -> bool:
 
 
 def united(packed: bytes, more: bytes) -> bytes:
-    """Returns the snapshots and checkpoints of both."""
+    """Merges two packed sets of snapshots and checkpoints."""
     if is_part(more, packed):
         return packed
     first, second = unpack(packed), unpack(more)
@@ -241,8 +241,8 @@ def _after(replaced: str | bytes, recorded: tuple[str, ...]) -> tuple[str, ...]:
 
 
 def to_record(old: Definition, copy: Copy) -> Definition | None:
-    """Returns the definition that follows `old` in the record, from the copy on the host of the guest. It has the
-    snapshots of `old`, and the caller must add the facts of the files."""
+    """Returns the definition that should replace `old` in a guest's record. `copy` is the guest as libvirt reports it.
+    The result keeps the snapshots of `old`, and the caller must add the datastores and the backing files."""
     live, stored = copy.live, copy.stored
     new = for_restart(live, stored or replace(old, obstacle="", is_saved=False)) if live else stored
     if new is None:
@@ -259,8 +259,8 @@ def to_record(old: Definition, copy: Copy) -> Definition | None:
 
 
 def for_restart(live: Definition, stored: Definition) -> Definition:
-    """Chooses the definition for a restart of a running guest. That is the stored one, which has the edits of the
-    operator, unless it lacks a disk that is in use (GUEST-4)."""
+    """Chooses the definition for a restart of a running guest. It prefers `stored`, which has the edits of the
+    operator, and returns `live` if `stored` lacks a disk that is in use (GUEST-4)."""
     if live.disks.items() <= stored.disks.items():
         return replace(stored, obstacle=live.obstacle or stored.obstacle)
     return live

@@ -30,8 +30,8 @@ RESTARTS_KEPT: Final = 3
 
 
 class Facts(NamedTuple):
-    """The input of one step. `me` is this host with its testimony. `runner` is the runner that a guest gets if this
-    step finds it running here.
+    """The input of `Restarter.step`. `me` is this host, with its report about its guests. `runner` is the entry to add
+    to the record of a guest that is found running here.
 
     `is_current` means that this node had a lease after `now`, in the active view that `saw` got last. `off` maps each
     node that a fence has switched off to its newest such incarnation. `definitions` has the definitions that this host
@@ -52,9 +52,9 @@ class Facts(NamedTuple):
 
 
 class Plan(NamedTuple):
-    """The output of one step. `changes` has pairs of an old and a new record, and this host starts each guest whose new
-    record names it as the starter. `waits` has the cause for each guest that should run and is not being started.
-    `is_busy` asks for the next step soon."""
+    """The output of `Restarter.step`. `changes` has pairs of an old and a new record, and this host starts each guest
+    whose new record names it as the starter. `waits` has the cause for each guest that should run and is not being
+    started. `is_busy` asks for the next step soon."""
 
     changes: list[tuple[Guest, Guest]]
     fences: dict[int, int]  # These nodes must be fenced. Each has the incarnation in which it ran guests.
@@ -64,6 +64,9 @@ class Plan(NamedTuple):
 
 @final
 class Restarter:
+    """Plans the restarts of guests for one host, without I/O. Call `saw` for each membership view, and `step` for the
+    next plan."""
+
     def __init__(self) -> None:
         self._members: dict[int, int] = {}
         self._absent: dict[int, float | None] = {}  # Each absent node has the time from which its absence counts.
@@ -79,7 +82,7 @@ class Restarter:
     def needs_write(self, guests: Iterable[Guest]) -> bool:
         """Returns whether the caller must write to the datastore and then call `wrote`, because a host with guests is
         newly absent. Call this only in an active view. A successful write then proves that the absent host has lost its
-        key."""
+        reservation key on the LUN."""
         for node in {runner.node for guest in guests for runner in guest.runners} - self._members.keys():
             self._absent.setdefault(node, None)
         return None in self._absent.values()
@@ -110,7 +113,8 @@ class Restarter:
         return Plan(changes, fences, waits, is_busy)
 
     def _lasted(self, facts: Facts, *key: object) -> float:
-        """Returns how long the condition named by `key` has held. A step that does not ask for it resets that time."""
+        """Returns how long the condition named by `key` has held. The time is reset by a step that does not call this
+        method with that key."""
         return facts.now - self._timers.setdefault(key, self._earlier.get(key, facts.now))
 
     def _absence(self, facts: Facts, node: int) -> float:
@@ -138,7 +142,8 @@ class Restarter:
         return guest
 
     def _with_others(self, facts: Facts, guest: Guest) -> Guest:
-        """Removes the runners on other hosts that have ended, and a starter that has not acted."""
+        """Removes other hosts from a guest's record: each host whose QEMU has ended, and a host that has reserved the
+        start and has not acted."""
         for runner in guest.runners_beside(facts.me.node):
             if end := self._end_of(facts, guest, runner):
                 guest = rules.ended(guest, runner, end, facts.label)
@@ -217,8 +222,8 @@ class Restarter:
 
 
 def _is_adopted(facts: Facts, placement: Placement, guest: Guest) -> bool:
-    """Returns whether this host becomes the home of a stopped guest that has none. An earlier definition in its libvirt
-    must be removed first (GUEST-4)."""
+    """Returns whether this host should take the definition of a stopped guest that belongs to no host. An earlier
+    definition in the local libvirt must be removed first (GUEST-4)."""
     is_off = guest.wanted is not Wanted.ON and not guest.runners
     return is_off and guest.uuid not in facts.domains and placement.homes_for(guest)[:1] == [facts.me.node]
 

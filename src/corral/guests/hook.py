@@ -24,7 +24,7 @@ ADMITTED = "admitted"
 
 
 def corral_mounts() -> dict[str, str]:
-    """Returns the device number of each mount point of corral, without a call on any of them."""
+    """Returns the device number of each mount point of corral, without accessing those mounts."""
     found = {}
     with open("/proc/self/mountinfo", "rb") as table:
         for line in table:
@@ -36,7 +36,7 @@ def corral_mounts() -> dict[str, str]:
 
 
 def listed_guests(state: str) -> "set[str] | None":
-    """Returns the UUIDs in the file PROTECTED of that directory, or None if it cannot be read."""
+    """Returns the UUIDs in the file PROTECTED of the directory `state`, or None if that file cannot be read."""
     try:
         with open(f"{state}/{PROTECTED}", encoding="ascii", errors="replace") as file:
             return set(file.read().split())
@@ -49,7 +49,7 @@ def is_below(path: str, directory: str) -> bool:
 
 
 def refusal(address: str, operation: str, xml: str) -> str:
-    """Returns the reason why libvirt must not go on, or ""."""
+    """Returns the reason why libvirt must not start or receive the guest in `xml`, or ""."""
     if f"<name>{TEST_NAME}</name>" in xml:
         return TEST_REFUSAL
     mounts = corral_mounts()

@@ -114,7 +114,8 @@ class Hypervisor:
             self._changed(uuid, None)
 
     def stamp(self) -> object:
-        """Returns a value that changes when libvirt stores the state of any guest. A snapshot causes no event."""
+        """Returns a value that changes when libvirt stores the state of any guest. Callers poll this value, because
+        libvirt sends no event for a snapshot."""
         return _stamp(QEMU_STATE, QEMU_CONFIG)
 
     def is_defined(self, name: str) -> bool:
@@ -187,7 +188,8 @@ class Hypervisor:
 
     @_to_look
     def copies(self, names: Mapping[str, str]) -> dict[str, Copy]:
-        """Returns these guests by UUID, and leaves out those that are gone."""
+        """Returns the definitions and snapshots of guests by UUID. `names` maps each UUID to the guest's name. A guest
+        that libvirt cannot report is left out."""
         for uuid, name in names.items():
             files = (directory / f"{name}.xml" for directory in (QEMU_STATE, QEMU_CONFIG, QEMU_CONFIG / "autostart"))
             data = (QEMU_DATA / each for each in (f"save/{name}.save", f"snapshot/{name}", f"checkpoint/{name}"))
@@ -199,7 +201,8 @@ class Hypervisor:
         return {uuid: self._definitions[uuid][1] for uuid in names if uuid in self._definitions}
 
     def _copy_of(self, domain: Any) -> Copy:
-        """Reads a guest. It also switches its autostart off, which would start a guest that should stay off."""
+        """Reads the definitions, snapshots and backup files of a guest. It also disables the guest's autostart, because
+        libvirt would otherwise start a guest that should stay off."""
         libvirt, secure = self._libvirt, self._libvirt.VIR_DOMAIN_XML_SECURE
         live = definition.parse(domain.XMLDesc(secure)) if domain.isActive() else None
         if live and definition.has_cpu_of_host(live.xml):
@@ -229,8 +232,8 @@ class Hypervisor:
 
     @_to_check
     def lacks(self, definitions: Sequence[Definition]) -> dict[str, tuple[list[str], str]]:
-        """Returns for each guest the reasons why this host could not start it, and the reason why it could not receive
-        it in a migration. It asks libvirt only once for guests with the same needs."""
+        """Returns two results for each guest, by UUID: the reasons why this host could not start the guest, and the
+        reason why the guest could not migrate here. libvirt is asked only once for guests with the same needs."""
         libvirt, interfaces = self._libvirt, set(os.listdir("/sys/class/net"))
 
         @cache
@@ -324,7 +327,8 @@ class Hypervisor:
 
     @_to_act
     def forget_snapshots(self, uuid: str, packed: bytes) -> None:
-        """Removes these snapshots from libvirt, which refuses to migrate a guest that has one. Their data stays."""
+        """Removes the metadata of these snapshots, because libvirt migrates no guest with snapshots. Their data stays
+        in the images."""
         libvirt, names = self._libvirt, definition.unpack(packed).snapshots
         with self._connected() as connection:
             found = connection.lookupByUUIDString(uuid).listAllSnapshots(libvirt.VIR_DOMAIN_SNAPSHOT_LIST_TOPOLOGICAL)
@@ -365,7 +369,7 @@ class Hypervisor:
 
     @_to_act
     def migrate(self, uuid: str, target: Host, seconds: float) -> None:
-        """Migrates a guest live, and aborts that after `seconds`."""
+        """Migrates a guest live, and aborts the migration after `seconds`."""
         libvirt, parameters = self._libvirt, dict[str, object]()
         flags = libvirt.VIR_MIGRATE_LIVE | libvirt.VIR_MIGRATE_PEER2PEER | libvirt.VIR_MIGRATE_PERSIST_DEST
         flags |= libvirt.VIR_MIGRATE_AUTO_CONVERGE | libvirt.VIR_MIGRATE_TUNNELLED * (not self._is_direct)

@@ -42,8 +42,8 @@ def _chain(path: str) -> Iterator[str]:
 
 
 def _durable_time(path: str, known: int = 0) -> int:
-    """Returns the modification time of a file. It syncs a time that differs from `known`, so that other hosts see the
-    same one after a failure of this host."""
+    """Returns the modification time of a file. If the time differs from `known`, the file is synced, so that other
+    hosts see the same time after a failure of this host."""
     if (changed := os.stat(path).st_mtime_ns) != known:
         with open(path, "rb") as file:
             os.fsync(file.fileno())
@@ -103,8 +103,8 @@ def unshared_medium(xml: str, places: Mapping[str, str]) -> str:
 
 
 def look_suspicious(recorded: Iterable[Definition], in_use: Collection[str], earlier: dict[str, set[str]]) -> set[str]:
-    """Returns the UUIDs of the guests whose files should be examined again, because one is missing or a disk has a new
-    overlay. `earlier` has the files that lay beside each disk at the last call, and is updated.
+    """Returns the UUIDs of the guests whose files should be examined again, because a file is missing or a disk has a
+    new overlay. `earlier` has the files that lay beside each disk at the last call, and is updated.
 
     Any file may be in use on another host. So this opens only those that have appeared since the last call, or that
     have a name which libvirt would give to an overlay."""
@@ -133,8 +133,8 @@ def look_suspicious(recorded: Iterable[Definition], in_use: Collection[str], ear
 
 
 def refreshed(definition: Definition) -> Definition:
-    """Returns the definition with the present times of its backing files. If one is missing, as after `virsh
-    blockpull`, the chains are read again."""
+    """Returns the definition with the present times of its backing files. If such a file is missing, as after `virsh
+    blockpull`, the backing chains are read again."""
     try:
         backing = {path: _durable_time(path, known) for path, known in definition.backing.items()}
     except FileNotFoundError:
@@ -143,7 +143,8 @@ def refreshed(definition: Definition) -> Definition:
 
 
 def doubt(definition: Definition, in_use: Collection[str]) -> str:
-    """Returns a sentence about a snapshot or a commit that the definition lacks, or "" if the files show none."""
+    """Looks in a guest's images for a snapshot or a block commit that is newer than its definition. Returns a sentence
+    about the first sign of either, or ""."""
     for path, changed in definition.backing.items():
         if not os.path.exists(path) or os.stat(path).st_mtime_ns != changed:
             return f"its backing file {path} has changed, as after a commit that was not recorded"

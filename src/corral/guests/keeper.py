@@ -44,8 +44,8 @@ class Tools(NamedTuple):
 
 @final
 class Keeper:
-    """Watches for an isolation, and feeds the watchdog. `cluster` is set while there is a connection to corrald.
-    `device` is "" for the default watchdog."""
+    """Halts the protected guests when this host has lost the cluster and its disks, and feeds the watchdog. `cluster`
+    is set while there is a connection to corrald. `device` is "" for the default watchdog."""
 
     def __init__(self, ledger: Ledger, tools: Tools, device: str, isolation: int) -> None:
         self.cluster: corral.Cluster | None = None
@@ -83,7 +83,8 @@ class Keeper:
         self._publish(self.promise)
 
     def _publish(self, promise: Promise) -> bool:
-        """Stores the promise for the service, and returns whether that has worked. An earlier one stays true."""
+        """Stores the promise for the service, and returns whether the write has succeeded. After a failure, the promise
+        that was stored earlier is still true."""
         self.promise = promise
         with suppress(OSError):
             self._ledger.set_promise(promise)
@@ -125,9 +126,9 @@ class Keeper:
             self.promise = replace(self.promise, can_arm=True, problem="", device=device)
 
     def _halt_or_resume(self, entries: Mapping[str, Entry]) -> None:
-        """Keeps each guest halted that another host may soon start (GUEST-6). The start of a guest and its confirmation
-        prove a contact too, because the service has written the record then. Only such a proof lets a guest
-        continue."""
+        """Halts each guest that another host may soon start, and resumes the others (GUEST-6). A halted guest resumes
+        only after the service has written its record, for a start or a confirmation. Such a write proves that this host
+        was not isolated."""
         now, earlier, due = self._clock(), self.promise.halted, {}
         is_isolated = now - self.promise.contact >= self._isolation
         confirmed = self._ledger.confirmations() if earlier or is_isolated else {}

@@ -20,8 +20,8 @@ SETTLED_S: Final = 1  # Two changes of a directory within a shorter time may lea
 
 
 class Entry(msgspec.Struct, frozen=True):
-    """A guest that may run here. This host has written its record at the time `since` or later, and its corrald had
-    this `incarnation` then."""
+    """The local note that a guest may run on this host. The host has written the guest's record at the time `since` or
+    later, and corrald had this `incarnation` then."""
 
     name: str
     boot: str
@@ -35,9 +35,9 @@ class Entry(msgspec.Struct, frozen=True):
 
 
 class Promise(msgspec.Struct, frozen=True):
-    """The keeper's promise to halt the guests within `ends_after` seconds of an isolation. While `ends_after` is 0, its
-    watchdog does not run. With `can_arm` it starts that for the first entry, and otherwise `problem` may give the
-    cause.
+    """The keeper's promise to halt the guests within `ends_after` seconds of an isolation. While `ends_after` is 0, the
+    watchdog is not armed. With `can_arm`, the keeper arms the watchdog for the first guest. Otherwise `problem` may
+    explain why it cannot.
 
     `contact` is the last time at which this host was certainly not isolated. `halted` has the name of each guest that
     the keeper has halted, by UUID. `device` is the watchdog that it has opened last."""
@@ -52,8 +52,9 @@ class Promise(msgspec.Struct, frozen=True):
 
 @final
 class Ledger:
-    """Keeps the entries in the directory `state`, which outlasts a reboot, and the promise in `runtime`. `wake_keeper`
-    lets the keeper read the entries at once."""
+    """The local files that the service and the keeper process share. The directory `state` outlasts a reboot, and has
+    an Entry for each guest that may run here. `runtime` has the keeper's Promise. `wake_keeper` makes the keeper read
+    the entries at once."""
 
     def __init__(self, state: Path, runtime: Path, wake_keeper: Callable[[], object] = lambda: None) -> None:
         self.wake_keeper: Final = wake_keeper
@@ -86,14 +87,15 @@ class Ledger:
             _write(self._state / f"{uuid}.json", msgspec.json.encode(entry))
 
     def protected(self) -> set[str] | None:
-        """Returns the UUIDs of the guests that had a record at the last reading, or None before the first one."""
+        """Returns the UUIDs of the protected guests as `set_protected` has stored them, or None without that list."""
         return listed_guests(str(self._state))
 
     def set_protected(self, uuids: Collection[str]) -> None:
         _write(self._state / PROTECTED, "".join(f"{uuid}\n" for uuid in sorted(uuids)).encode())
 
     def keep_edit(self, uuid: str, digest: str, xml: str) -> None:
-        """Stores a definition that is about to be removed from libvirt. It stays until the operator deletes it."""
+        """Stores a definition that is about to be removed from libvirt. The file stays until the operator deletes
+        it."""
         self._edits.mkdir(0o700, exist_ok=True)
         _sync(self._state)
         _write(self._edits / f"{uuid}.{digest}.xml", xml.encode())

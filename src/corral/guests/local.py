@@ -45,13 +45,16 @@ class Machine(NamedTuple):
 
 
 class Observation(NamedTuple):
+    """The guests in the libvirt of this host by UUID, and the report about them for the other hosts."""
+
     testimony: Testimony | None  # This is None if libvirt has not answered.
     domains: dict[str, Domain]
 
 
 @final
 class LocalHost:
-    """The facts of this host, and its entries in the ledger. `promise` is the last known one of the keeper."""
+    """Tracks the guests, the mounts and the cluster state of this host. `entries` has the guests that may run here.
+    `promise` is the last known state of the keeper process."""
 
     def __init__(self, cluster: corral.Cluster, hypervisor: Hypervisor, ledger: Ledger, machine: Machine) -> None:
         self._cluster: Final = cluster
@@ -82,8 +85,8 @@ class LocalHost:
         return self._search_is_due or self._table != self._machine.devices()
 
     async def find_mounts(self) -> None:
-        """Reads the mounts. If one has ended, it kills each guest that has a file of it open (GUEST-7). Usually
-        `lost=kill` has done that already."""
+        """Reads the mounts, and kills each guest that has a file open on a failed mount (GUEST-7). Usually the mount
+        option `lost=kill` has killed those guests already."""
         began, mounts = self._machine.clock(), await self._cluster.mounts()
         devices = self._table = self._machine.devices()
         failed = {devices[each.path] for each in mounts if each.state == "failed" and each.path in devices}
@@ -131,7 +134,7 @@ class LocalHost:
             yield f"not all of its fence methods switch it off, and {self.promise.problem or 'it has no watchdog'}"
 
     def findings(self) -> Iterator[Finding]:
-        """Yields the guests that stand still here, although libvirt has a QEMU for them."""
+        """Yields findings about the guests of this host that are halted, or paused by a fault."""
         if self.promise.halted:
             yield Finding(PAUSED, HALTED, tuple(sorted(self.promise.halted.values())))
         for name, error in self._io_errors.items():
@@ -169,8 +172,8 @@ class LocalHost:
         return Testimony(began, active, ends)
 
     async def retry_io(self) -> None:
-        """Continues the guests that are paused for an I/O error, until it is cancelled. QEMU pauses a guest again if
-        the cause is still there."""
+        """Regularly resumes the guests that are paused for an I/O error. QEMU pauses a guest again if the cause is
+        still there. Runs until it is cancelled."""
         while True:
             errors = {}
             for uuid, domain in self.seen.domains.items():
@@ -187,8 +190,8 @@ class LocalHost:
         return [uuid for uuid, entry in self.entries.items() if entry.may_run(self._machine.boot)]
 
     async def shut_down(self, deadline: float, spared: Collection[str]) -> None:
-        """Shuts the protected guests down before the host shuts down. It waits with those that are in `spared`, which
-        the caller may change. At the deadline it kills the rest, which works even if libvirt hangs."""
+        """Shuts the protected guests down before the host shuts down. A guest is skipped while it is in `spared`, which
+        the caller may change. At the deadline all remaining guests are killed, which works even if libvirt hangs."""
         while active := self.active():
             for uuid in active:
                 if self._machine.clock() >= deadline and uuid in self.entries:
@@ -222,8 +225,8 @@ class LocalHost:
         self.promise = promise
 
     def note_confirmed(self, uuid: str, since: float) -> None:
-        """Notes that the record of a halted guest was written after the time `since`, so that the keeper continues
-        it."""
+        """Notes that the record of a halted guest was written after the time `since`, so that the keeper resumes the
+        guest."""
         self.confirmations = {each: at for each, at in self.confirmations.items() if each in self.entries} | {
             uuid: since
         }
@@ -231,7 +234,7 @@ class LocalHost:
         self._ledger.wake_keeper()
 
     def note_end(self, uuid: str, end: End | None) -> None:
-        """Notes the end of a protected guest, or with None that it runs."""
+        """Notes how a protected guest has ended. An `end` of None means that the guest runs."""
         end = End.EVACUATED if end and uuid in self._evacuated else end
         if uuid in self.entries and self.entries[uuid].end != end:
             self._put(uuid, replace(self.entries[uuid], end=end))

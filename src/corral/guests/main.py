@@ -124,7 +124,8 @@ def _stop_event() -> asyncio.Event:
 
 
 def serve(settings: Settings, open_watchdog: Callable[[str, int], corral.Watchdog]) -> None:
-    """Runs until SIGTERM. Raises ClusterError and OSError. After an error or a crash, the watchdog goes on."""
+    """Runs the keeper process, with the service as its child, until SIGTERM. Raises ClusterError and OSError. After an
+    error or a crash, an armed watchdog stays armed."""
     load_libvirt()
     for directory in (STATE, RUNTIME):
         directory.mkdir(0o700, exist_ok=True)
@@ -135,8 +136,8 @@ def serve(settings: Settings, open_watchdog: Callable[[str, int], corral.Watchdo
 
 
 def _take_lock(lock: TextIO) -> None:
-    """Takes the lock that one keeper of a host has. A keeper that stops writes its pid into that file, and ends when it
-    gets SIGUSR1."""
+    """Takes the file lock that allows only one keeper process on a host. A keeper that is stopping has written its pid
+    into the file, and gets SIGUSR1 so that it exits."""
     deadline = time.monotonic() + LAST_WRITES_S
     while True:
         with suppress(BlockingIOError):
@@ -210,7 +211,8 @@ async def _keep(settings: Settings, tools: Tools, lock: TextIO) -> None:
 
 
 def _start_successor() -> None:
-    """Starts the keeper that replaces this one, and finishes the stop. Until it is ready, this one goes on."""
+    """Starts a second keeper process, which finishes the stop in the background. This process guards the guests until
+    the new keeper replaces it."""
     log.warning("the records cannot be written now; the guests stay guarded in the background until they can")
     scope = SCOPE if os.path.isdir("/run/systemd/system") else ()
     with suppress(OSError):
@@ -233,8 +235,8 @@ async def _supervise(settings: Settings, stopped: asyncio.Event, keeper: Keeper)
 
 
 async def _run_child(settings: Settings, stopped: asyncio.Event, keeper: Keeper) -> int:
-    """Runs the service once, and returns its exit status. It writes a byte each second as a sign of life. After
-    `stopped` is set, each such byte is answered with SIGTERM."""
+    """Runs the service once, and returns its exit status. The service writes a byte each second as a sign of life.
+    After `stopped` is set, each such byte is answered with SIGTERM."""
     child = await asyncio.create_subprocess_exec(
         sys.executable, "-m", __name__, msgspec.json.encode(settings), stdin=subprocess.PIPE,
         stdout=subprocess.PIPE, start_new_session=True,

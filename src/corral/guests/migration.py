@@ -25,8 +25,8 @@ log = logging.getLogger("corral.guests")
 
 @final
 class Mover:
-    """Migrates the guests of this host, and hands stopped ones over. Except for `evacuate`, the public methods return a
-    sentence for the operator, and raise ClusterError or OSError."""
+    """Migrates the running guests of this host, and moves the definitions of stopped guests to other hosts. Except for
+    `evacuate`, the public methods return a sentence for the operator, and raise ClusterError or OSError."""
 
     def __init__(self, service: Service) -> None:
         self._service: Final = service
@@ -36,8 +36,8 @@ class Mover:
         self._asked_at = 0.0
 
     async def migrate(self, guest: Guest, node: int = 0, *, returns: bool = False, seconds: float = JOB_S) -> str:
-        """Migrates a guest live to `node`, or with 0 to the best host that works. With `returns`, its record notes that
-        it should come back after the maintenance of this host."""
+        """Migrates a guest live to `node`. If `node` is 0, the best hosts are tried in turn. With `returns`, the record
+        notes that the guest should come back after the maintenance of this host."""
         service, me = self._service, self._service.me.node
         if guest.definition.obstacle:
             raise ClusterError(f"{guest.definition.obstacle}; remove that cause first")
@@ -114,14 +114,15 @@ class Mover:
             await self._hypervisor.forget_snapshots(guest.uuid, copy.snapshots)
 
     def _origin(self, guest: Guest) -> int:
-        """Returns the host to which a guest should return. An earlier one stays while its maintenance lasts."""
+        """Returns the host to which a guest should return after maintenance. That is this host, unless the guest has
+        come from a host that still takes no guests."""
         earlier = self._service.peers.hosts.get(guest.returns_to)
         is_back = earlier is not None and earlier.takes_guests
         return guest.returns_to if guest.returns_to and not is_back else self._service.me.node
 
     async def hand_over(self, guest: Guest, node: int = 0) -> str:
-        """Gives the definition of a stopped guest to `node`, or with 0 to any host until this one is back. So the
-        operator cannot edit a copy here while this host is unable to record that (GUEST-4)."""
+        """Moves the definition of a stopped guest to `node`. If `node` is 0, any host keeps the definition until this
+        host is back. Otherwise an operator could edit the guest here while no edit can be recorded (GUEST-4)."""
         service, me = self._service, self._service.me.node
         copy = await self._copy_of(guest)
         if len(copy.snapshots) > definitions.PACKED_MAX:
@@ -145,8 +146,9 @@ class Mover:
         return f"the definition of the stopped guest {guest.name} has left {service.label(me)}"
 
     async def drain(self) -> str:
-        """Moves one guest, and returns "" if none is left. A long migration takes several calls. If guests cannot
-        move, it first moves all others, and then raises ClusterError."""
+        """Moves one guest off this host, and returns a sentence about the progress, or "" if no guest is left. A long
+        migration takes several calls. If some guests cannot move, ClusterError is raised after all others have
+        moved."""
         service, now = self._service, self._service.machine.clock()
         if now > self._asked_at + DRAIN_S:  # The results of an interrupted drain are outdated.
             self._stuck.clear()
@@ -179,7 +181,7 @@ class Mover:
         return next(stopped, None) if all_know_rules(service.peers.hosts) else None
 
     async def _move_away(self, guest: Guest) -> str:
-        """Takes the next step that moves a guest off this host, and returns a sentence about it, also if it fails."""
+        """Takes the next step that moves a guest off this host. Returns a sentence about the result or the failure."""
         service, own = self._service, guest.runner_on(self._service.me.node)
         try:
             if own is None:
@@ -194,8 +196,8 @@ class Mover:
             return self._stuck[guest.uuid]
 
     async def evacuate(self) -> None:
-        """Empties a host that shuts down. Its guests migrate one after the other while there is time, and each one that
-        cannot is shut down, so that it starts on another host. It raises nothing."""
+        """Moves all protected guests off this host before it shuts down. They migrate one after the other while there
+        is time. A guest that cannot migrate is shut down, so that another host starts it. Raises nothing."""
         service, seconds = self._service, self._service.machine.evacuation
         service.is_leaving, now = True, service.machine.clock()
         migrations_end = now + seconds - min(SHUTDOWN_S, seconds / 2)
@@ -231,8 +233,8 @@ def _order(guest: Guest) -> tuple[int, int]:
 
 
 def _share_of_first(guests: Sequence[Guest]) -> float:
-    """Returns the part of the remaining time that the first of these guests may use, because its migration may never
-    finish. That is its part of their memory, and at least a half."""
+    """Returns the fraction of the remaining time that the first of these guests may use to migrate: its share of their
+    memory, but at least a half. The limit is needed because a migration may never converge."""
     return max(0.5, guests[0].definition.memory / max(1, sum(each.definition.memory for each in guests)))
 
 

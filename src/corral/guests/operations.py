@@ -29,8 +29,8 @@ async def connected(socket: str, tell: Callable[[str], None]) -> AsyncIterator["
 
 
 def _against_rules(seen: Overview, allowed: Iterable[int]) -> dict[int, list[str]]:
-    """Returns the hosts that keep a rule from being set, with the reasons. The service of a host that is away does not
-    report, and refuses a record with a rule if it is too old for it."""
+    """Returns the hosts that prevent a new placement rule, with the reasons. An old service refuses a record with a
+    rule. So an `allowed` host that does not report counts too, because its version is unknown."""
     found = {node: ["its service corral-guests does not report"] for node in allowed if node not in seen.hosts}
     older = (node for node, status in seen.hosts.items() if status.host.version < VERSION)
     return found | {node: ["its service corral-guests knows no rules; upgrade and restart it"] for node in older}
@@ -138,7 +138,8 @@ class Operations:
         return [f"the guest {name} is protected by {', '.join(map(self._label, rule or hosts))}"]
 
     def _refuse(self, name: str, reasons: Mapping[int, Iterable[str]]) -> None:
-        """Raises ClusterError with each distinct reason of these hosts, if there is one."""
+        """Raises ClusterError if any host has a reason against protecting the guest. The message has each reason
+        once."""
         hosts: dict[str, list[str]] = {}
         for node, lines in reasons.items():
             for line in filter(None, lines):
@@ -149,8 +150,8 @@ class Operations:
 
     async def _check(self, name: str, seen: Overview, hosts: list[int], rule: tuple[int, ...]) -> tuple[int, Reply]:
         """Returns the host on which the guest `name` is defined, and that host's reply with the XML. Raises
-        ClusterError if a host could not run the guest. A `rule` that is not empty names the hosts that must be able
-        to."""
+        ClusterError if a host could not run the guest. If `rule` names hosts, only those and the guest's own host check
+        the definition."""
         silent = {node: ["its service corral-guests does not report"] for node in seen.silent}
         self._refuse(name, silent | {node: [seen.hosts[node].host.problem] for node in hosts})
         if len(hosts) < 2:
@@ -225,7 +226,8 @@ class Operations:
         return reply.lines
 
     async def snapshot(self, name: str, *, merge: bool) -> list[str]:
-        """Returns the paths of the images that no longer change, or that are in use again."""
+        """Creates a snapshot of a guest's disks, and returns the paths of the images that no longer change. With
+        `merge`, it merges the snapshot, and returns the paths of the images that are in use again."""
         request = Request("merge" if merge else "snapshot", name)
         reply = await self._ask(await self._host_of(name), request, JOB_S + ANSWER_S)
         self._tell(f"the guest {name} writes to these images again:" if merge else "these images no longer change:")

@@ -21,8 +21,9 @@ def _timeless(host: Host | None) -> Host | None:
 
 @final
 class Peers:
-    """Exchanges messages with the services of the other hosts. `hosts` has the last announcement of each connected one
-    that keeps its records on the same `datastore`. `changed()` is called when a host or a record has changed."""
+    """Exchanges messages with the services of the other hosts. `hosts` has the last announcement of each connected
+    service that keeps its records on the same `datastore`. `changed()` is called when a host or a record has
+    changed."""
 
     def __init__(self, cluster: corral.Cluster, datastore: str, changed: Callable[[], None]) -> None:
         self._cluster: Final = cluster
@@ -42,7 +43,8 @@ class Peers:
         return 0 if self._port is None else self._port.me.pid
 
     async def run(self, answer: Callable[[bytes], Coroutine[Any, Any, bytes]]) -> None:
-        """Runs until it is cancelled. A port ends with its corrald, and is then opened again."""
+        """Receives the messages of the port, and replies to requests with `answer`, until it is cancelled. The port is
+        opened again after a restart of corrald."""
         free = asyncio.Semaphore(REQUESTS_MAX)
 
         async def reply(port: corral.Port, request: corral.PortMessage) -> None:
@@ -79,7 +81,7 @@ class Peers:
                     self._changed()
 
     async def announce(self, host: Host | None) -> None:
-        """Sends the announcement to each peer that lacks it."""
+        """Sends the state of this host to each peer that has not received that state yet."""
         if host != self._own:
             self._own, self._informed = host, set()
         for peer in self._port.peers if self._port and host else ():

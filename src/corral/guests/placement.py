@@ -14,7 +14,7 @@ from corral.guests.rules import Label
 
 @final
 class Placement:
-    """Knows the hosts that take guests, and the memory and the groups of the guests that are there."""
+    """Chooses hosts for guests. It tracks the free memory and the anti-affinity groups on each available host."""
 
     def __init__(self, hosts: Iterable[Host], guests: Iterable[Guest]) -> None:
         self._hosts: Final = {host.node: host for host in hosts if host.takes_guests}
@@ -29,7 +29,8 @@ class Placement:
                 self.add(guest, node)
 
     def add(self, guest: Guest, node: int) -> None:
-        """Reserves the memory of a guest on a host, and notes its group there for the placement of later guests."""
+        """Reserves the memory of a guest on a host, and notes its anti-affinity group there for the placement of later
+        guests."""
         self._room[node] -= guest.definition.memory
         self._groups[guest.apart, node] += bool(guest.apart)
 
@@ -51,7 +52,7 @@ class Placement:
 
     def hosts_for(self, guest: Guest) -> list[int]:
         """Returns the hosts that can run a guest now, the best one first. After a failure, a guest may use the host on
-        which it ran even if that has given out more memory than it has."""
+        which it ran even if the memory of that host is overcommitted."""
         restarts_on = guest.home if guest.end else 0
         memory = guest.definition.memory
         return [node for node in self.homes_for(guest) if self._room[node] >= memory or node == restarts_on]

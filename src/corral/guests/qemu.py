@@ -30,8 +30,8 @@ _in_thread: Final = Threads(1)
 
 
 def status_of(name: str) -> bytes:
-    """Returns the file in which libvirt keeps the state of a running guest, or b"". It has facts that no call
-    returns."""
+    """Returns the content of libvirt's status file for a running guest, or b"". That file has facts that the API of
+    libvirt does not return."""
     with suppress(FileNotFoundError):
         return (QEMU_STATE / f"{name}.xml").read_bytes()
     return b""
@@ -52,8 +52,8 @@ def _threads_of(pid: int) -> set[int]:
 
 
 def _may_run(pid: int, thread: int) -> bool:
-    """Returns whether a thread has neither stopped nor a pending SIGSTOP or SIGKILL. /proc shows the two facts of
-    different moments, so a thread that is just stopping is looked at again."""
+    """Returns whether a thread has neither stopped nor a pending SIGSTOP or SIGKILL. /proc does not read the state and
+    the signals atomically, so a thread that seems to run is checked several times."""
     for look in range(LOOKS):
         try:
             with open(f"/proc/{pid}/task/{thread}/stat", "rb", buffering=0) as file:
@@ -75,8 +75,8 @@ def _signal(name: str, number: signal.Signals) -> bool:
 
 
 def _open_files(pid: int) -> Iterator[tuple[str, str]]:
-    """Yields the link to each open file of a process with the device number of its mount of corral, or with "" if the
-    table of the process lacks its mount. It leaves out the files of other filesystems."""
+    """Yields the link in /proc and the device number of each file that a process has open on a mount of corral. A file
+    whose mount is missing from the mount table of the process is yielded too, with "" as its device."""
     lines = Path(f"/proc/{pid}/mountinfo").read_text(errors="replace").split("\n")
     devices = {line.split()[0]: line.split()[2] if " - fuse.corral " in line else None for line in lines if line}
     for descriptor in os.listdir(f"/proc/{pid}/fd"):
@@ -102,7 +102,7 @@ class Qemus:
         return bool(_pid_of(name))
 
     def halt(self, name: str) -> None:
-        """Sends SIGSTOP to each thread, also to those that start meanwhile."""
+        """Sends SIGSTOP to each thread of a guest's QEMU, also to threads that start meanwhile."""
         pid, signalled = _pid_of(name), set[int]()
         while new := _threads_of(pid) - signalled:
             for thread in new:
@@ -118,8 +118,8 @@ class Qemus:
         _signal(name, signal.SIGCONT)
 
     def kill(self, name: str) -> bool:
-        """Sends SIGKILL, and returns whether there is a QEMU. A killed one may wait for its disk, but runs the guest no
-        more."""
+        """Sends SIGKILL to a guest's QEMU, and returns whether that process exists. A killed QEMU may still wait for
+        its disk, but no longer runs the guest."""
         return _signal(name, signal.SIGKILL)
 
     @_in_thread

@@ -45,9 +45,9 @@ log = logging.getLogger("corral.guests")
 class Recorder:
     """Reads the definitions of this host's guests from libvirt, and removes those of other hosts' guests.
 
-    It skips the guests in `busy`, because a command is changing their definitions. Those in `migrating` do not get
-    their snapshots back. It examines the files of those in `suspicious` once more. `findings` has its errors, and the
-    edits that it has kept."""
+    It skips the guests in `busy`, because a command is changing their definitions. It defines no snapshots in libvirt
+    for the guests in `migrating`. It examines the files of the guests in `suspicious` once more. `findings` has its
+    errors, and the edits that it has kept."""
 
     def __init__(self, hypervisor: Hypervisor, store: Store, local: LocalHost, ledger: Ledger) -> None:
         self._hypervisor: Final = hypervisor
@@ -63,7 +63,8 @@ class Recorder:
 
     async def definitions(self, me: int, records: Records, seen: Observation) -> dict[str, Definition]:
         """Returns the definitions that this host should record. If there is no time to examine the new disks of a
-        guest, its definition only gets an obstacle, so that it cannot restart from its former ones (GUEST-4)."""
+        guest, the old definition is returned with an `obstacle`, which prevents a restart from the former disks
+        (GUEST-4)."""
         guests = (guest for uuid, guest in records.guests.items() if uuid not in self.busy and seen.testimony)
         own = {guest.uuid: guest for guest in guests if _is_own(guest, me, seen)}
         self.suspicious.intersection_update(own)
@@ -98,14 +99,16 @@ class Recorder:
         return self._local.mounts.keys() >= {*guest.definition.datastores}
 
     async def _restore_disks(self, guest: Guest, stored: Definition) -> None:
-        """Replaces the stored definition of a failed guest by the recorded one, and keeps the former in a file. With an
-        obstacle, neither may have the right disks, so the guest waits for the operator (GUEST-4)."""
+        """Saves libvirt's persistent definition of a failed guest in a file, and defines the guest from its record. It
+        does nothing if the record forbids a restart, because both definitions may then have the wrong disks
+        (GUEST-4)."""
         if not guest.definition.obstacle:
             self._keep(guest, stored.xml)
             await self._hypervisor.define(guest.definition.xml)
 
     async def _changed(self, me: int, guest: Guest, copy: Copy, records: Records) -> Definition | None:
-        """Returns the definition for the record of a guest on this host, or None if the record has it."""
+        """Returns the new definition for the record of a guest on this host, or None if nothing should be recorded now.
+        It also gives libvirt a missing persistent definition and missing snapshots."""
         old = guest.definition
         if (new := definitions.to_record(old, copy)) is None:
             return None
@@ -136,8 +139,9 @@ class Recorder:
         return replace(new, backing=old.backing) if has_same_files and not copy.live else new
 
     async def _examined(self, new: Definition, records: Records) -> Definition:
-        """Returns a definition with the facts of its files. An examination may outlast the step that begins it. Later
-        steps get ClusterError until it has ended, so that they have time for the other guests."""
+        """Returns a definition with its datastores and backing files. The examination goes on if the caller is
+        cancelled. Until it ends, later calls for that guest raise ClusterError, so that other guests are not
+        delayed."""
         given, work = self._examinations.get(new.uuid, (None, None))
         if work is None or (work.done() and given != new):
             work = asyncio.ensure_future(self._store.examine(new, self._local.places(), records.disks_beside(new.uuid)))
@@ -170,7 +174,8 @@ class Recorder:
             self._errors[guest.uuid] = Finding(kind, f"{what}: {error}", (guest.name,))
 
     async def remove_copies(self, me: int, records: Records, seen: Observation, starting: Collection[str]) -> None:
-        """Removes the copies of guests that have another home, because these would become outdated."""
+        """Undefines the inactive guests that belong to another host, because their definitions here would become
+        outdated. It also updates `findings`."""
         with suppress(TimeoutError):
             async with asyncio.timeout(LIMIT_S):
                 for uuid, domain in seen.domains.items():
@@ -186,7 +191,8 @@ class Recorder:
         self.findings = (*self._errors.values(), *(Finding(KEPT_EDIT, path, (name,)) for name, path in kept))
 
     async def _remove(self, guest: Guest, name: str) -> None:
-        """Removes a copy from libvirt. The parts that the record has never had are kept in a file (GUEST-9)."""
+        """Undefines an inactive guest on this host. If the guest has edits or snapshots that were never recorded, their
+        XML is first saved in a file (GUEST-9)."""
         copy = (await self._hypervisor.copies({guest.uuid: name})).get(guest.uuid)
         if copy is None or copy.stored is None or copy.live is not None:
             return
@@ -199,8 +205,8 @@ class Recorder:
         log.info("the definition of %r is removed here, because it belongs to another host", name)
 
     async def leave_snapshots(self, guest: Guest) -> list[str]:
-        """Defines the snapshots of a guest whose record is about to be removed. If libvirt refuses one, they are kept
-        in a file, and a sentence about that is returned."""
+        """Defines the snapshots of a guest whose record is about to be removed. If libvirt refuses a snapshot, the XML
+        of all snapshots is saved in a file, and a sentence for the operator is returned."""
         try:
             await self._hypervisor.define_snapshots(guest.uuid, guest.definition.snapshots)
         except corral.ClusterError as error:
@@ -209,7 +215,7 @@ class Recorder:
         return []
 
     async def install(self, guest: Guest, domains: Mapping[str, Domain]) -> None:
-        """Defines a guest from its record, in place of a copy that this host may have. Raises ClusterError and
+        """Defines a guest from its record, in place of any definition that this host may have. Raises ClusterError and
         OSError."""
         if guest.uuid in domains:
             await self._remove(guest, domains[guest.uuid].name)
@@ -217,8 +223,8 @@ class Recorder:
 
 
 def _suspended(guest: Guest, me: int, copy: Copy) -> Definition | None:
-    """Returns the recorded definition with an obstacle if the copy on this host has other disks, or has an obstacle
-    such as a block job. Otherwise it returns None."""
+    """Returns the recorded definition with an `obstacle`, which prevents a restart, if libvirt reports a new disk or an
+    obstacle such as a block job. Otherwise it returns None."""
     old, used = rules.with_home(guest, me).definition, copy.live or copy.stored
     if used is None or (not copy.live and used.disks == old.stored_disks):
         return None
@@ -226,8 +232,8 @@ def _suspended(guest: Guest, me: int, copy: Copy) -> Definition | None:
 
 
 def _is_outdated(stored: Definition, guest: Guest, seen: Observation) -> bool:
-    """Returns whether a guest has failed, and its stored definition lacks a disk that it has used until then. After a
-    stop on purpose, the stored definition is the valid one, as for any guest of libvirt."""
+    """Returns whether a guest has failed, and libvirt's persistent definition lacks a disk that the guest was using.
+    After a deliberate stop, the persistent definition is valid, as for any guest of libvirt."""
     if stored.disks != guest.definition.stored_disks or seen.testimony is None or guest.uuid in seen.testimony.active:
         return False
     is_stopped = seen.testimony.ends.get(guest.uuid) is End.STOPPED and not guest.end
@@ -235,7 +241,7 @@ def _is_outdated(stored: Definition, guest: Guest, seen: Observation) -> bool:
 
 
 def _is_own(guest: Guest, me: int, seen: Observation) -> bool:
-    """Returns whether a guest runs on this host, or is off and has this host as its home."""
+    """Returns whether a guest runs on this host, or is off while this host owns its definition."""
     if (domain := seen.domains.get(guest.uuid)) and not domain.end:
         return domain.is_up
     return guest.home == me and not guest.runners_beside(me)

@@ -14,11 +14,14 @@ TEXT_MAX: Final = 500
 
 
 def needs_watchdog(proofs: Collection[str]) -> bool:
-    """Returns whether one of the fence methods of a host, which give these proofs, would leave its guests running."""
+    """Returns whether any fence method of a host would leave its guests running. `proofs` has the kind of proof that
+    each method gives."""
     return not set(proofs) <= set(OFF_PROOFS)
 
 
 class Wanted(StrEnum):
+    """The desired state of a protected guest."""
+
     ON = "on"
     STOPPING = "stopping"  # An operator has asked for the end of a guest that still runs.
     OFF = "off"
@@ -43,11 +46,12 @@ class Definition(msgspec.Struct, frozen=True):
     restarted, if there is one.
 
     `snapshots` has libvirt's snapshots and checkpoints of the guest, as `definition.pack` returns them. While
-    `lacks_snapshots` is set, the libvirt of its home may not have them all. `backups` has the overlays that are known
-    to have no data of the guest. `recorded` has the digests of its earlier XML texts and snapshots, the newest first.
+    `lacks_snapshots` is set, the libvirt of the guest's host may not have them all. `backups` has the overlays that are
+    known to have no data of the guest. `recorded` has the digests of its earlier XML texts and snapshots, the newest
+    first.
 
-    If the stored definition on its home lacks a disk of the running guest, `xml` is the running definition, and
-    `stored_disks` has the disks of the stored one. Otherwise that field is None."""
+    If libvirt's persistent definition lacks a disk of the running guest, `xml` is the running definition, and
+    `stored_disks` has the disks of the persistent definition. Otherwise `stored_disks` is None."""
 
     uuid: str
     name: str
@@ -67,8 +71,9 @@ class Definition(msgspec.Struct, frozen=True):
 
 
 class Copy(NamedTuple):
-    """A guest as the libvirt of one host has it. `live` is None unless it is active, and `stored` is None if it is
-    transient. `backups` has the files to which its present backup writes."""
+    """A guest as the libvirt of one host reports it. `live` is the running definition, or None for an inactive guest.
+    `stored` is the persistent definition, or None for a transient guest. `backups` has the files to which a running
+    backup writes."""
 
     live: Definition | None
     stored: Definition | None
@@ -77,7 +82,8 @@ class Copy(NamedTuple):
 
 
 class Runner(msgspec.Struct, frozen=True):
-    """A host on which QEMU may be running the guest. `since` is the time of the start, by the clock of that `boot`.
+    """An entry in a guest's record for a host on which QEMU may be running the guest. `since` is the time of the start,
+    by the clock of that `boot`.
 
     If the host is isolated, it halts the guest within `ends_after` seconds; 0 means that it does not. `is_watched` is
     False while the service of the host is stopped. `has_successor` is set once a migration to another host has been
@@ -202,7 +208,7 @@ class Host(msgspec.Struct, frozen=True, tag="host"):
     set for maintenance.
 
     `memory` is the number of bytes that its protected guests may use together. A host that cannot write the records
-    adds its `testimony`, so that the other hosts record the ends of its guests."""
+    adds a report about its guests in `testimony`, so that the other hosts record the ends of its guests."""
 
     node: int
     boot: str

@@ -47,6 +47,8 @@ class Request(msgspec.Struct, frozen=True):
 
 
 class Reply(msgspec.Struct, frozen=True):
+    """The answer to a Request: `lines` for the operator, or an `error`. Only `find` sets `xml` and `is_active`."""
+
     lines: list[str] = []
     error: str = ""
     xml: str = ""
@@ -119,7 +121,8 @@ class Requests:
         return Reply([line for line in lines if line])
 
     async def _protect(self, request: Request) -> Reply:
-        """Creates the record, or changes its settings. If the guest is active, the next step adds its runner."""
+        """Creates the record of a guest, or changes its settings. If the guest is active, the next step of the service
+        records that it runs here."""
         found = await self._examine(definitions.parse(request.xml))
         if not await self._store.replace(found.uuid, None, _configured(request, Guest(found, self._service.me.node))):
             await self._service.change(found.uuid, partial(_configured, request))
@@ -132,8 +135,8 @@ class Requests:
         return Reply()
 
     async def _unprotect(self, request: Request) -> Reply:
-        """Removes the record. That may have the only valid definition, so the guest is first defined here if
-        necessary."""
+        """Removes the record of a guest. The record may have the only valid definition, so the guest is first defined
+        on this host if necessary."""
         lines, me = [], self._service.me.node
         if request.name in (await self._store.read()).damaged:
             await self._store.replace(request.name, None, None)
@@ -177,7 +180,8 @@ class Requests:
         return Reply()
 
     def _may_have_edit(self, guest: Guest) -> bool:
-        """Returns whether another host would start a stopped guest, while its home runs and records no edits."""
+        """Returns whether a stopped guest may have an edit that its record lacks. That is possible while the host with
+        its definition is a cluster member, but cannot write the records."""
         service = self._service
         if guest.runners or guest.definition.is_saved or not service.is_member(guest.home):
             return False
@@ -185,7 +189,8 @@ class Requests:
         return home is None or not home.has_records
 
     async def _stop(self, request: Request) -> Reply:
-        """Records the stop before it asks libvirt, so that the guest stays off even if its host fails now (GUEST-3)."""
+        """Stops a guest. The record is written first, so that the guest stays off even if its host fails now
+        (GUEST-3)."""
         guest = await self._service.change((await self._guest(request.name)).uuid, rules.stopped)
         domain = (await self._hypervisor.domains()).get(guest.uuid) if guest.runners else None
         if domain and not domain.end:

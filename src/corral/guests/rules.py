@@ -29,6 +29,8 @@ REASONS: Final = {
 
 
 class Start(Enum):
+    """The reason why libvirt starts a QEMU: a decision of the service, an operator's command, or a migration."""
+
     BY_SERVICE = auto()
     BY_HAND = auto()
     MIGRATION = auto()
@@ -81,7 +83,8 @@ def running(guest: Guest, runner: Runner) -> Guest:
 
 
 def with_home(guest: Guest, node: int) -> Guest:
-    """Returns the record with this home. A new home must still define the snapshots and checkpoints of the guest."""
+    """Returns the record with `node` as the host that owns the guest's definition. A new owner must still define the
+    snapshots and checkpoints in its libvirt."""
     if node == guest.home:
         return guest
     definition = replace(guest.definition, lacks_snapshots=bool(guest.definition.snapshots))
@@ -109,8 +112,8 @@ def end_in_testimony(guest: Guest, runner: Runner, host: Host, *, is_own: bool =
 
 
 def ended(guest: Guest, runner: Runner, end: End, label: Label) -> Guest:
-    """Removes a runner whose QEMU has certainly ended, and decides whether the guest should start again. If the guest
-    is later found running on another host, `running` corrects that decision."""
+    """Removes a host whose QEMU has certainly ended from a guest's record, and decides whether the guest should start
+    again. If the guest is later found running on another host, `running` corrects that decision."""
     if end is End.LOST and not runner.is_watched:
         end = End.UNKNOWN
     if end is End.UNKNOWN and runner.is_incoming:

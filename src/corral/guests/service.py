@@ -48,9 +48,9 @@ async def _wait(event: asyncio.Event, seconds: float) -> None:
 
 @final
 class Service:
-    """Observes, decides and acts in a loop. `starting` has the guests that it is starting now, and `incoming` has the
-    time at which libvirt has announced a migration. After a drain, the host takes no guests until the time
-    `drains_until`."""
+    """Restarts protected guests, together with the services of the other hosts. `starting` has the guests that it is
+    starting now, and `incoming` has the time at which libvirt has announced each migration to this host. After a drain,
+    the host takes no guests until the time `drains_until`."""
 
     def __init__(
         self, cluster: corral.Cluster, hypervisor: Hypervisor, store: Store, ledger: Ledger, machine: Machine
@@ -117,7 +117,7 @@ class Service:
 
     @property
     def me(self) -> Host:
-        """Returns the announcement of this host, without a testimony."""
+        """Returns the state that this host announces to the others, without the report about its guests."""
         is_stuck = self._store_since is not None and self.machine.clock() > self._store_since + STUCK_S
         return self._host(self._error or f"its mount of {self.machine.datastore} does not answer" * is_stuck)
 
@@ -142,7 +142,7 @@ class Service:
         return Runner(self._members.me, self.machine.boot, self._incarnation, since, ends_after, self._is_watching)
 
     def guest_changed(self, uuid: str, end: End | None) -> None:
-        """Handles the event of libvirt that a guest has ended, or with None that it runs."""
+        """Handles libvirt's event that a guest has ended. An `end` of None means that it has started or resumed."""
         self.local.note_end(uuid, end)
         self._due.set()
         self._stepped.set()
@@ -193,7 +193,7 @@ class Service:
                     await self._look(self.local.find_mounts)
 
     async def _look(self, observe: Callable[[], Awaitable[None]]) -> None:
-        """Observes a part of this host, and lets the engine take a step if that has changed anything."""
+        """Calls `observe`, and requests a step of the engine if the state of this host has changed."""
         before = self.me, self.local.promise.ends_after, self.store.mountpoint
         await observe()
         if self.local.state.standby:
@@ -263,7 +263,8 @@ class Service:
         return plan.is_busy or bool(self.local.promise.halted)
 
     async def _note_running(self, records: Records, seen: Observation) -> None:
-        """Gives the keeper the guests that the hook has not admitted, before their records rely on its promise."""
+        """Adds the protected guests that have started without the hook to the local ledger, and waits for the watchdog.
+        The keeper must be able to halt a guest before other hosts rely on that."""
         entries, boot = self.local.entries, self.machine.boot
         active = (uuid for uuid, domain in seen.domains.items() if not domain.end and uuid in records.guests)
         for uuid in [each for each in active if each not in entries or entries[each].boot != boot]:
@@ -276,7 +277,7 @@ class Service:
     ) -> bool:
         """Kills each halted guest that another host may have started, and confirms the others (GUEST-7). The
         confirmation writes the record, so that a late change by another host fails. A guest that is not protected any
-        more continues too, because it still has the locks of its images. Returns whether it has written."""
+        more continues too, because it still has the locks of its images. Returns whether a write was attempted."""
         me, has_written = self._members.me, False
         for uuid, name in self.local.promise.halted.items():
             guest, entry = records.guests.get(uuid), self.local.entries.get(uuid)
@@ -351,7 +352,8 @@ class Service:
         await self.change(started.uuid, explained)
 
     async def _fence(self, node: int, incarnation: int) -> None:
-        """Requests the fence of a host that has left without one, for example in a planned restart that never ends."""
+        """Requests the fence of a host that has left the cluster unfenced, for example in a planned restart that never
+        ends."""
         with suppress(corral.ClusterError):
             earlier = await self._cluster.fences()
             await self._cluster.fence(node, "it has left the cluster with protected guests")
@@ -363,7 +365,8 @@ class Service:
         self._fencing.discard(node)
 
     async def change(self, uuid: str, changed: Callable[[Guest], Guest]) -> Guest:
-        """Applies a function to the present record, and stores its result. Raises ClusterError and OSError."""
+        """Applies a function to the present record of a guest, and stores its result. Raises ClusterError and
+        OSError."""
         for _ in range(TRIES):
             guest = await self.store.get(uuid)
             if not isinstance(guest, Guest):

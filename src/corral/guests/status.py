@@ -22,9 +22,9 @@ State = Literal["running", "paused", "starting", "waiting", "stopping", "stopped
 
 
 class GuestStatus(msgspec.Struct, frozen=True):
-    """`node` is the present or last host. `why` explains a guest that should run and does not, and `risk` is the reason
-    why a failure of its host would not restart it. `attempts` is the number of its recent starts. The last three
-    fields are those of its record."""
+    """The state of a protected guest, as the tools show it. `node` is the present or last host. `why` explains a guest
+    that should run and does not, and `risk` is the reason why a failure of its host would not restart it. `attempts` is
+    the number of its recent starts. The last three fields are those of its record."""
 
     name: str
     state: State
@@ -43,7 +43,7 @@ class GuestStatus(msgspec.Struct, frozen=True):
 
 
 class HostStatus(msgspec.Struct, frozen=True):
-    """`pid` identifies the service among the peers of the port."""
+    """The status that the service of one host publishes. `pid` identifies that service among the peers of the port."""
 
     host: Host
     pid: int
@@ -51,7 +51,7 @@ class HostStatus(msgspec.Struct, frozen=True):
 
 
 class Overview(NamedTuple):
-    """The statuses of all hosts. `silent` has the nodes whose service has no fresh one."""
+    """The statuses of all hosts. `silent` has the nodes whose service has no fresh status."""
 
     hosts: dict[int, HostStatus]
     guests: list[GuestStatus]
@@ -115,8 +115,8 @@ def overview(statuses: Mapping[int, ProgramStatus]) -> Overview:
 
 
 def without_place(seen: Overview, failed: int) -> tuple[list[GuestStatus], list[GuestStatus]]:
-    """Returns the guests of a host that no other host could run if it failed. The first list has those that lack only
-    the memory, and the second one those that their rule `hosts` keeps from all other hosts."""
+    """Returns the guests that no other host could run after a failure of the host `failed`. The second list has the
+    guests whose rule `hosts` allows no suitable host. The first list has the rest, which usually lack memory."""
     active = sorted((guest for guest in seen.guests if guest.state in ACTIVE), key=lambda g: (-g.priority, g.name))
     hosts = [each.host for node, each in seen.hosts.items() if node != failed]
     placement = Placement(hosts, (_as_record(guest, starter=guest.node) for guest in active))

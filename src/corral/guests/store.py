@@ -37,7 +37,8 @@ _for_checks: Final = Threads(1)
 
 
 def encode(guest: Guest) -> bytes:
-    """Returns the content of a record. One with rules has the format 2, which a service without GUEST_RULES refuses."""
+    """Returns the bytes of a guest's record. A record with placement rules has the format 2, which older services
+    refuse."""
     body = msgspec.json.encode(guest) + b"\n"
     return b"corral guest %d %08x\n%b" % (2 if guest.apart or guest.hosts else 1, zlib.crc32(body), body)
 
@@ -55,7 +56,8 @@ def decode(content: bytes, uuid: str) -> Guest | str:
 
 
 def _stamp(file: Path | str | int) -> object:
-    """Returns a value that changes with a file. Its inode is not enough, because a later record may get the same."""
+    """Returns a value that changes when a file changes. The inode number is not enough, because a later file may reuse
+    it."""
     with suppress(FileNotFoundError):
         return (status := os.stat(file)).st_ino, status.st_ctime_ns
     return None
