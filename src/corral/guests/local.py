@@ -140,7 +140,7 @@ class LocalHost:
         for name, error in self._io_errors.items():
             yield Finding(PAUSED, f"{error}, and it continues when that cause is removed", (name,))
         for domain in (each for uuid, each in self.seen.domains.items() if each.pause and uuid in self.entries):
-            yield Finding(PAUSED, f"{domain.pause}; use `virsh resume`, or stop and start it", (domain.name,))
+            yield Finding(PAUSED, f"{domain.pause}; corral neither continues nor restarts it", (domain.name,))
 
     async def observe(self) -> Observation:
         began, entries = self._machine.clock(), dict(self.entries)

@@ -2,7 +2,7 @@
 
 import asyncio
 import logging
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Final, final
 
@@ -32,7 +32,7 @@ class Mover:
         self._service: Final = service
         self._hypervisor: Final = service.hypervisor
         self._draining: tuple[str, asyncio.Task[str]] | None = None
-        self._stuck: Final[dict[str, str]] = {}  # The present drain could not move these guests, for these reasons.
+        self._stuck: dict[str, str] = {}  # The present drain could not move these guests, for these reasons.
         self._asked_at = 0.0
 
     async def migrate(self, guest: Guest, node: int = 0, *, returns: bool = False, seconds: float = JOB_S) -> str:
@@ -172,13 +172,14 @@ class Mover:
 
     async def _next_to_drain(self) -> Guest | None:
         service, me = self._service, self._service.me.node
-        if not (service.local.entries or service.me.has_records):
-            return None
-        guests = [each for uuid, each in (await service.store.read()).guests.items() if uuid not in self._stuck]
+        can_read = service.local.entries or service.me.has_records
+        records = (await service.store.read()).guests if can_read else {}
+        here = {uuid: guest for uuid, guest in records.items() if guest.runner_on(me) or _can_be_handed_over(guest, me)}
+        self._stuck = {uuid: reason for uuid, reason in self._stuck.items() if uuid in here}
+        guests = [guest for uuid, guest in here.items() if uuid not in self._stuck]
         if running := [guest for guest in guests if guest.runner_on(me)]:
             return min(running, key=_order)
-        stopped = (guest for guest in guests if _can_be_handed_over(guest, me))
-        return next(stopped, None) if all_know_rules(service.peers.hosts) else None
+        return guests[0] if guests and all_know_rules(service.peers.hosts) else None
 
     async def _move_away(self, guest: Guest) -> str:
         """Takes the next step that moves a guest off this host. Returns a sentence about the result or the failure."""
@@ -188,7 +189,8 @@ class Mover:
                 return await self.hand_over(guest)
             if own.is_up:
                 return await self.migrate(guest, returns=True)
-            if not await service.settled(guest.uuid, lambda it: own not in it.runners, JOB_S):
+            seconds = JOB_S if own.is_incoming else SETTLE_S
+            if not await service.settled(guest.uuid, lambda it: own not in it.runners, seconds):
                 raise ClusterError("its start on this host does not end")
             return f"the guest {guest.name} was just arriving, or starting"
         except ClusterError as error:
@@ -211,10 +213,9 @@ class Mover:
                     for guest in guests:
                         with suppress(ClusterError, OSError):  # A guest that must shut down returns too.
                             await service.change(guest.uuid, lambda it: replace(it, returns_to=self._origin(it)))
-                    for index, guest in enumerate(guests):
+                    for guest in guests:
                         try:
-                            left = migrations_end - service.machine.clock()
-                            await self.migrate(guest, returns=True, seconds=left * _share_of_first(guests[index:]))
+                            await self.migrate(guest, returns=True, seconds=migrations_end - service.machine.clock())
                         except (ClusterError, OSError) as error:
                             log.warning(
                                 "the guest %r is shut down, because it cannot migrate: %r", guest.name, str(error)
@@ -230,12 +231,6 @@ class Mover:
 
 def _order(guest: Guest) -> tuple[int, int]:
     return -guest.priority, guest.definition.memory
-
-
-def _share_of_first(guests: Sequence[Guest]) -> float:
-    """Returns the fraction of the remaining time that the first of these guests may use to migrate: its share of their
-    memory, but at least a half. The limit is needed because a migration may never converge."""
-    return max(0.5, guests[0].definition.memory / max(1, sum(each.definition.memory for each in guests)))
 
 
 def _can_be_handed_over(guest: Guest, me: int) -> bool:

@@ -32,11 +32,11 @@ from corral.guests.records import (
     Finding,
     Guest,
     Records,
-    Wanted,
 )
 from corral.guests.store import Store
 
 LIMIT_S: Final = 3  # The work that takes longer is continued in the next step.
+UNEXAMINED: Final = "its new disks are not examined yet"
 
 log = logging.getLogger("corral.guests")
 
@@ -62,9 +62,8 @@ class Recorder:
         self.findings: tuple[Finding, ...] = ()
 
     async def definitions(self, me: int, records: Records, seen: Observation) -> dict[str, Definition]:
-        """Returns the definitions that this host should record. If there is no time to examine the new disks of a
-        guest, the old definition is returned with an `obstacle`, which prevents a restart from the former disks
-        (GUEST-4)."""
+        """Returns the definitions that this host should record. New disks are returned even if there is no time to
+        examine them, so that no guest restarts from its former disks (GUEST-4)."""
         guests = (guest for uuid, guest in records.guests.items() if uuid not in self.busy and seen.testimony)
         own = {guest.uuid: guest for guest in guests if _is_own(guest, me, seen)}
         self.suspicious.intersection_update(own)
@@ -76,13 +75,15 @@ class Recorder:
                 names = {uuid: seen.domains[uuid].name for uuid in own if uuid in seen.domains}
                 copies = await self._hypervisor.copies(names) if names else {}
                 copies = {uuid: it for uuid, it in copies.items() if seen.domains[uuid].is_up == (it.live is not None)}
-                found = {uuid: new for uuid, it in copies.items() if (new := _suspended(own[uuid], me, it))}
-                for guest, copy in ((own[uuid], copy) for uuid, copy in copies.items()):
+                coming = {uuid: new for uuid, it in copies.items() if (new := _coming(own[uuid], me, it, seen))}
+                found = {uuid: new for uuid, it in coming.items() if (new := _unexamined(own[uuid], me, it))}
+                for uuid, copy in copies.items():
+                    guest = own[uuid]
                     with self._reporting(guest, CANNOT_START, "its definition cannot be recorded"):
-                        if copy.stored and _is_outdated(copy.stored, guest, seen):
-                            await self._restore_disks(guest, copy.stored)
-                        elif new := await self._changed(me, guest, copy, records):
-                            found[guest.uuid] = new
+                        if stored := _outdated(guest, me, copy, seen):
+                            await self._restore_disks(guest, stored)
+                        elif uuid in coming and (new := await self._changed(me, guest, copy, coming[uuid], records)):
+                            found[uuid] = new
                         elif copy.live and guest.definition.backing and self._has_datastores(guest):
                             unchanged.append(guest.definition)
                 for guest in (each for uuid, each in own.items() if uuid not in names):
@@ -99,22 +100,17 @@ class Recorder:
         return self._local.mounts.keys() >= {*guest.definition.datastores}
 
     async def _restore_disks(self, guest: Guest, stored: Definition) -> None:
-        """Saves libvirt's persistent definition of a failed guest in a file, and defines the guest from its record. It
-        does nothing if the record forbids a restart, because both definitions may then have the wrong disks
-        (GUEST-4)."""
-        if not guest.definition.obstacle:
+        """Saves libvirt's persistent definition of a failed guest in a file, and defines the guest from its record. If
+        the guest has failed during a block job, both may have the wrong disks, so an operator must decide (GUEST-4)."""
+        known = guest.definition
+        if not (known.obstacle and definitions.parse(known.xml).obstacle):
             self._keep(guest, stored.xml)
-            await self._hypervisor.define(guest.definition.xml)
+            await self._hypervisor.define(known.xml)
 
-    async def _changed(self, me: int, guest: Guest, copy: Copy, records: Records) -> Definition | None:
-        """Returns the new definition for the record of a guest on this host, or None if nothing should be recorded now.
-        It also gives libvirt a missing persistent definition and missing snapshots."""
+    async def _changed(self, me: int, guest: Guest, copy: Copy, new: Definition, records: Records) -> Definition | None:
+        """Completes `new` with the snapshots and the files of the guest, and returns None if the record needs no
+        change. It also gives libvirt a missing persistent definition and missing snapshots."""
         old = guest.definition
-        if (new := definitions.to_record(old, copy)) is None:
-            return None
-        is_leaving = guest.starter not in (0, me) or any(each.is_incoming for each in guest.runners_beside(me))
-        if new.disks == old.disks and is_leaving:
-            return None  # The next home may have an earlier definition, which would replace this one (GUEST-9).
         is_admitted = guest.home == me or guest.runner_on(me)
         if copy.live and (copy.stored is None or (not is_admitted and new.xml == copy.live.xml)):
             await self._hypervisor.define(new.xml)  # The stored definition is missing, or may have former disks.
@@ -222,22 +218,32 @@ class Recorder:
         await self._hypervisor.define(guest.definition.xml)
 
 
-def _suspended(guest: Guest, me: int, copy: Copy) -> Definition | None:
-    """Returns the recorded definition with an `obstacle`, which prevents a restart, if libvirt reports a new disk or an
-    obstacle such as a block job. Otherwise it returns None."""
-    old, used = rules.with_home(guest, me).definition, copy.live or copy.stored
-    if used is None or (not copy.live and used.disks == old.stored_disks):
+def _coming(guest: Guest, me: int, copy: Copy, seen: Observation) -> Definition | None:
+    """Returns the definition in the local libvirt that belongs into a guest's record, or None if there is none now."""
+    if _outdated(guest, me, copy, seen) or (new := definitions.to_record(guest.definition, copy)) is None:
         return None
-    return rules.awaiting(old, used) if used.obstacle or not used.disks.items() <= old.disks.items() else None
+    is_leaving = guest.starter not in (0, me) or any(each.is_incoming for each in guest.runners_beside(me))
+    # The next home may have an earlier definition, which would replace this one (GUEST-9).
+    return None if new.disks == guest.definition.disks and is_leaving else new
 
 
-def _is_outdated(stored: Definition, guest: Guest, seen: Observation) -> bool:
-    """Returns whether a guest has failed, and libvirt's persistent definition lacks a disk that the guest was using.
-    After a deliberate stop, the persistent definition is valid, as for any guest of libvirt."""
-    if stored.disks != guest.definition.stored_disks or seen.testimony is None or guest.uuid in seen.testimony.active:
-        return False
-    is_stopped = seen.testimony.ends.get(guest.uuid) is End.STOPPED and not guest.end
-    return guest.wanted in (Wanted.ON, Wanted.FAILED) and not is_stopped
+def _unexamined(guest: Guest, me: int, new: Definition) -> Definition | None:
+    """Returns `new` with an obstacle to a restart, for the time until its files are examined. Returns None if the
+    record can wait for that, because the disks are the same and no block job has begun."""
+    old = rules.with_home(guest, me).definition
+    if (new.disks, new.stored_disks) == (old.disks, old.stored_disks) and new.obstacle in ("", old.obstacle):
+        return None
+    backing = old.backing if new.disks == old.disks else {}
+    return replace(new, obstacle=new.obstacle or UNEXAMINED, backing=backing, lacks_snapshots=old.lacks_snapshots)
+
+
+def _outdated(guest: Guest, me: int, copy: Copy, seen: Observation) -> Definition | None:
+    """Returns libvirt's persistent definition of a failed guest, if that lacks a disk which the guest was using. After
+    a deliberate stop, the persistent definition is valid, as for any guest of libvirt."""
+    if copy.live or copy.stored is None or copy.stored.disks != guest.definition.stored_disks:
+        return None
+    is_stopped = guest.runner_on(me) and seen.testimony and seen.testimony.ends.get(guest.uuid) is End.STOPPED
+    return None if is_stopped else copy.stored
 
 
 def _is_own(guest: Guest, me: int, seen: Observation) -> bool:

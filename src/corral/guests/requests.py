@@ -164,7 +164,7 @@ class Requests:
         elif guest.wanted is not Wanted.ON and self._may_have_edit(guest):  # GUEST-4
             raise ClusterError(
                 f"its definition is on {self._service.label(guest.home)}, whose service corral-guests cannot record an "
-                "edit now; see `corral health`. If the guest was not edited there, start it with --force"
+                "edit now; see `corral health`. If the guest has got no edit, snapshot or commit there, use --force"
             )
 
         def started(guest: Guest) -> Guest:

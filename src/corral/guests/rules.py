@@ -58,19 +58,19 @@ def admitted(guest: Guest, runner: Runner, start: Start, given: Definition, labe
     if guest.home != runner.node and (is_other or definition.obstacle or start is not Start.BY_SERVICE):  # GUEST-4
         there = f"on {label(guest.home)}, or " * bool(guest.home)
         raise ClusterError(f"its definition here may be outdated; start it {there}with `corral guest start`")
-    if start is Start.BY_SERVICE and given.disks == definition.stored_disks:  # GUEST-4
+    # GUEST-4. A start by hand may follow a deliberate stop that is not recorded yet.
+    if given.disks == definition.stored_disks and not (start is Start.BY_HAND and guest.runners):
         raise ClusterError("its stored definition lacks a disk that it has used until its failure")
     if is_other:
-        definition = awaiting(definition, given)
+        definition = _superseded(definition)
     guest = replace(guest, definition=definition, runners=(runner,), starter=0, wanted=Wanted.ON)
     guest = with_home(guest, runner.node)
     return guest if start is Start.BY_SERVICE and guest.end else replace(guest, attempts=())  # Only restarts count.
 
 
-def awaiting(recorded: Definition, coming: Definition) -> Definition:
-    """Returns the definition `recorded` with an obstacle, which prevents a restart until `coming` is recorded."""
-    disks = ", ".join(sorted(coming.disks.values()))
-    return replace(recorded, obstacle=coming.obstacle or f"its new disks are not recorded yet: {disks}")
+def _superseded(recorded: Definition) -> Definition:
+    """Returns a definition with an obstacle to a restart, because libvirt has a newer definition with other disks."""
+    return replace(recorded, obstacle="its new disks are not recorded yet", stored_disks=None)
 
 
 def running(guest: Guest, runner: Runner) -> Guest:
@@ -119,6 +119,8 @@ def ended(guest: Guest, runner: Runner, end: End, label: Label) -> Guest:
     if end is End.UNKNOWN and runner.is_incoming:
         end = End.FAILED
     guest = replace(guest, runners=guest.runners_beside(runner.node))
+    if end is End.STOPPED and guest.definition.stored_disks is not None:
+        guest = replace(guest, definition=_superseded(guest.definition))
     if guest.wanted is Wanted.STOPPING:
         return guest if guest.runners else replace(guest, wanted=Wanted.OFF)
     if end is End.STOPPED:  # GUEST-3

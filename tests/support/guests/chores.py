@@ -1,6 +1,7 @@
 """Stories in which the work of an operator meets a fault: changed disks, drains, and the end of a protection."""
 
 import asyncio
+from itertools import product
 
 import pytest
 
@@ -21,35 +22,66 @@ def findings_of(host):
     return [each.kind for each in host.service.me.findings]
 
 
-async def an_old_definition_that_is_stored_again_starts_no_old_image(world):
+async def copy_and_define_again(host, name):
     """The disk is copied, and a tool of the operator then defines the guest from its former XML."""
-    for fault in (faults.qemu_crashes, faults.all_power_lost, faults.host_shuts_down):
-        name, host = fault.__name__, world.hosts[1]
+    former = host.libvirt.domains[name].stored
+    await virsh(host, "switch_image", name, f"/data/new/{name}")
+    await virsh(host, "define", former)
+    await asyncio.sleep(5)
+    return former
+
+
+async def an_old_definition_that_is_stored_again_starts_no_old_image(world):
+    for fault, seconds in product((faults.qemu_crashes, faults.all_power_lost, faults.host_shuts_down), (0, 8)):
+        name, host = f"{fault.__name__}{seconds}", world.hosts[1]
         await world.add_guest(name, 1, hosts=(1,))
         await virsh(host, "change", name, "snapshot")
-        former = host.libvirt.domains[name].stored
-        await virsh(host, "switch_image", name, f"/data/new/{name}")
-        await virsh(host, "define", former)
-        await asyncio.sleep(5)
+        world.slow_images = {name: seconds}
+        former = await copy_and_define_again(host, name)
         with fault(world, host):
             await asyncio.sleep(30)
         await runs_within(world, name, 120)
         assert former in host.edits.values(), "GUEST-9"
-    await asyncio.sleep(5)
+        await asyncio.sleep(20)
+        await host.request("stop", name)
     world.check_marks()
 
 
-async def an_edit_of_the_disks_counts_after_a_shutdown(world):
+async def a_stop_after_a_failure_makes_no_old_definition_valid(world):
     await world.add_guest("g", 1)
-    host = world.hosts[1]
-    await virsh(host, "define", host.libvirt.domains["g"].stored.replace("/data/g", "/data/new/g"))
+    await copy_and_define_again(world.hosts[1], "g")
+    with faults.power_lost(world, world.hosts[1]):
+        await asyncio.sleep(30)
+        await world.hosts[2].request("stop", "g")
+    await asyncio.sleep(40)
+    await virsh(world.hosts[1], "start", "g")
+    assert nodes_of(world, "g") == [1]
+
+
+async def an_edit_of_the_disks_counts_after_a_shutdown(world):
+    for seconds, by_hand in product((0, 8), (False, True)):
+        name, host = f"g{seconds}{by_hand}", world.hosts[1]
+        await world.add_guest(name, 1)
+        await virsh(host, "define", host.libvirt.domains[name].stored.replace("/data/", "/data/new/"))
+        await asyncio.sleep(5)
+        await virsh(host, "stop", name)
+        world.images[name], world.slow_images = f"/data/new/{name}", {name: seconds}
+        await asyncio.sleep(0 if by_hand else 4.5)
+        await (virsh(host, "start", name) if by_hand else host.request("start", name))
+        await runs_within(world, name, 40)
+        assert not host.edits
+
+
+async def a_guest_with_a_hot_plugged_disk_starts_when_its_obstacle_is_gone(world):
+    await world.add_guest("g", 1)
+    world.scratch["g"] = {"/data/g-1"}
+    await virsh(world.hosts[1], "plug", "g")
     await asyncio.sleep(5)
-    await virsh(host, "stop", "g")
-    world.images["g"] = "/data/new/g"
-    await asyncio.sleep(5)
-    await host.request("start", "g")
-    await runs_within(world, "g", 5)
-    assert not host.edits
+    with faults.qemu_crashes(world, world.hosts[1]):
+        await asyncio.sleep(10)
+    assert "may have newer data" in world.shown()["g"].why
+    world.scratch.clear()
+    await runs_within(world, "g", 40)
 
 
 async def an_edit_before_a_hot_plug_is_kept(world):
@@ -72,7 +104,7 @@ async def slow_images_delay_no_other_guest(world):
     for name in world.records:
         await virsh(world.hosts[1], "switch_image", name, f"/data/new/{name}")
     await asyncio.sleep(60)
-    assert "/data/new/hangs" in world.shown()["hangs"].risk, "GUEST-4: it would start from its former image"
+    assert "not examined yet" in world.shown()["hangs"].risk, "GUEST-4: it would start from its former image"
     assert findings_of(world.hosts[1]) == [CANNOT_START, UNCHECKED]
     world.hosts[1].power_off()
     for name in ("slow", "quick"):
@@ -146,8 +178,12 @@ async def a_guest_that_stands_still_is_shown(world):
 async def a_drain_moves_all_guests_that_can_move(world):
     await world.add_guest("bound", 1, priority=90, hosts=(1,))
     await world.add_guest("free", 1)
-    with pytest.raises(ClusterError, match="the guest bound cannot migrate"):
-        await drain(world.hosts[1])
+    await world.add_guest("hangs", 1, priority=70)
+    world.slow_images = {"hangs": 1e6}
+    world.hosts[1].libvirt.crash(world.hosts[1].libvirt.domains["hangs"])
+    await asyncio.sleep(5)
+    with pytest.raises(ClusterError, match=r"the guest bound cannot migrate.* hangs cannot migrate: its start"):
+        await asyncio.wait_for(drain(world.hosts[1]), 120)
     assert (nodes_of(world, "bound"), nodes_of(world, "free")) == ([1], [2])
 
 
@@ -169,8 +205,8 @@ async def a_drain_waits_for_a_guest_that_arrives(world):
     assert (nodes_of(world, "g"), world.records["g"].returns_to) == ([3], 1)
 
 
-async def a_busy_guest_leaves_the_others_time_before_a_shutdown(world):
-    await world.add_guest("busy", 1, priority=90, mebibytes=4096)
+async def small_guests_leave_first_before_a_shutdown(world):
+    await world.add_guest("busy", 1, mebibytes=4096)
     for name in "abc":
         await world.add_guest(name, 1)
     world.never_converge.add("busy")
@@ -190,6 +226,8 @@ async def a_keeper_with_another_device_feeds_the_armed_one(world):
 STORIES = (
     an_old_definition_that_is_stored_again_starts_no_old_image,
     an_edit_of_the_disks_counts_after_a_shutdown,
+    a_stop_after_a_failure_makes_no_old_definition_valid,
+    a_guest_with_a_hot_plugged_disk_starts_when_its_obstacle_is_gone,
     an_edit_before_a_hot_plug_is_kept,
     slow_images_delay_no_other_guest,
     a_start_does_not_pass_over_a_home_that_records_nothing,
@@ -200,6 +238,6 @@ STORIES = (
     a_drain_moves_all_guests_that_can_move,
     a_drain_forgets_the_errors_of_an_interrupted_one,
     a_drain_waits_for_a_guest_that_arrives,
-    a_busy_guest_leaves_the_others_time_before_a_shutdown,
+    small_guests_leave_first_before_a_shutdown,
     a_keeper_with_another_device_feeds_the_armed_one,
 )

@@ -359,9 +359,7 @@ def check_end(world, touched):
         elif record.wanted is Wanted.ON and "overlay" in shown[uuid].why + record.definition.obstacle:
             assert "overlay" in shown[uuid].why
         elif record.definition.obstacle and record.wanted is Wanted.ON:
-            # Neither definition is certain if it has failed in a change of its disks, and had a hot-plugged one.
-            assert record.definition.stored_disks, f"GUEST-2: {uuid} stays suspended: {shown[uuid]}"
-            assert "is suspended" in shown[uuid].why
+            raise AssertionError(f"GUEST-2: {uuid} stays suspended: {shown[uuid]}")
         else:
             assert record.wanted is Wanted.OFF, f"GUEST-2: {uuid} does not run: {shown.get(uuid)}"
             assert uuid in touched, f"GUEST-2: {uuid} counts as stopped, and no operator has stopped it"

@@ -117,7 +117,7 @@ PLANTS = (
         "not guest.runner_on(me) or guest.runners_beside(me)", stories.an_arriving_guest_gets_no_snapshot,
     ),
     Plant(
-        "stopped_guests_stay_on_a_drained_host", "GUEST-4", Mover, "_next_to_drain", "next(stopped, None)", "None",
+        "stopped_guests_stay_on_a_drained_host", "GUEST-4", Mover, "_next_to_drain", "guests[0]", "None",
         stories.a_drain_takes_stopped_guests_and_snapshots_along,
     ),
     Plant(
@@ -145,11 +145,11 @@ PLANTS = (
         stories.an_edit_that_was_not_recorded_is_kept,
     ),
     Plant(
-        "the_source_records_a_late_edit", "GUEST-9", Recorder, "_changed", "or any(each.is_incoming",
+        "the_source_records_a_late_edit", "GUEST-9", recorder, "_coming", "or any(each.is_incoming",
         "or any(False", stories.an_edit_during_a_migration_is_kept,
     ),
     Plant(
-        "the_home_records_a_late_edit", "GUEST-9", Recorder, "_changed", "guest.starter not in (0, me) or ", "",
+        "the_home_records_a_late_edit", "GUEST-9", recorder, "_coming", "guest.starter not in (0, me) or ", "",
         stories.an_edit_during_a_start_elsewhere_is_kept,
     ),
     Plant(
@@ -166,7 +166,7 @@ PLANTS = (
         chores.an_old_definition_that_is_stored_again_starts_no_old_image,
     ),
     Plant(
-        "unexamined_disks_are_no_obstacle", "GUEST-4", recorder, "_suspended", "if used is None or", "if True or",
+        "unexamined_disks_are_no_obstacle", "GUEST-4", recorder, "_unexamined", "if (new.d", "if True or (new.d",
         chores.slow_images_delay_no_other_guest,
     ),
     Plant(
