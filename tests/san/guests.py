@@ -185,7 +185,7 @@ def own_network(stage: Stage) -> None:
         rig.run(node, script, 300)
 
     serve(old, "--migration-unencrypted --migration-bandwidth 3M")
-    serve(new, f"--uri qemu+ssh://{address(new, CONTROL)}:23/system")
+    serve(new, f"--uri qemu+ssh://{address(new, CONTROL)}:2222/system")
     stage.expect_words(old, "health", "GUEST_CANNOT_MIGRATE: guests would fail to migrate from .* Connection refused")
     serve(new, f"--migration-address {address(new, CONTROL)}")
     stage.recover()

@@ -53,7 +53,8 @@ def pack(source: Path | None, archive: Path) -> None:
         compileall.compile_dir(packages, quiet=2, invalidation_mode=py_compile.PycInvalidationMode.TIMESTAMP)
         if not any(packages.glob("corral/dlm/*.so")):
             (prefix / "pure-python").touch()  # Health does not warn of the choice.
-        for entry in metadata.distribution("corral").entry_points.select(group="console_scripts"):
+        owners = map(metadata.distribution, ("corral", "pip"))  # `corral upgrade` needs pip.
+        for entry in (entry for each in owners for entry in each.entry_points.select(group="console_scripts")):
             program = prefix / "bin" / entry.name
             program.write_text(PROGRAM.format(prefix=PREFIX, module=entry.module, function=entry.attr))
             program.chmod(0o755)
