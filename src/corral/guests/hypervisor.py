@@ -162,6 +162,7 @@ class Hypervisor:
                 with suppress(self._libvirt.libvirtError):  # A transient guest may be gone already.
                     memory[uuid, domain.ID()] = self._memory.get((uuid, domain.ID())) or domain.maxMemory() << 10
                 is_up = state != self._libvirt.VIR_DOMAIN_PAUSED or reason not in NOT_UP
+                is_up &= state != self._libvirt.VIR_DOMAIN_SHUTDOWN  # The source of a migration ends in this way too.
                 size, pause = memory.get((uuid, domain.ID()), 0), PAUSES.get((state, reason), "")
                 found[uuid] = Domain(domain.name(), None, is_up, size, self._has_io_error(state, reason), pause)
         self._memory = memory

@@ -165,8 +165,8 @@ class Records(NamedTuple):
 
 class Domain(NamedTuple):
     """A guest in the libvirt of this host. `end` is None while it is active. `is_up` is False while an active guest
-    starts, is paused for a migration, or is halted. `has_io_error` is set while QEMU pauses it for a failed request.
-    `pause` describes any other pause that no operator has asked for, and that does not end by itself."""
+    starts, ends, is paused for a migration, or is halted. `has_io_error` is set while QEMU pauses it for a failed
+    request. `pause` describes any other pause that no operator has asked for, and that does not end by itself."""
 
     name: str
     end: End | None

@@ -1,0 +1,39 @@
+"""The adapter for libvirt, with answers that real daemons give only for a moment or in some installations."""
+
+import asyncio
+from unittest.mock import Mock
+
+import pytest
+
+from corral.guests import hypervisor
+from tests.unit.guests.test_files import UUID
+
+RUNNING, PAUSED, SHUTDOWN = 1, 3, 4
+
+
+class LibvirtError(Exception):
+    pass
+
+
+@pytest.fixture
+def libvirt(monkeypatch):
+    module = Mock(libvirtError=LibvirtError, VIR_DOMAIN_PAUSED=PAUSED, VIR_DOMAIN_SHUTDOWN=SHUTDOWN)
+    module.open().getAllDomainStats.return_value = []
+    monkeypatch.setattr(hypervisor, "load_libvirt", lambda: module)
+    monkeypatch.setattr(hypervisor.Hypervisor, "_take_events", lambda _: None)
+    return module
+
+
+@pytest.fixture
+def host(libvirt):
+    connected = hypervisor.Hypervisor("test:///default", Mock())
+    asyncio.run(connected.domains())
+    return connected
+
+
+@pytest.mark.parametrize(("state", "reason", "is_up"), [(RUNNING, 1, True), (PAUSED, 2, False), (SHUTDOWN, 0, False)])
+def test_the_source_of_a_migration_is_not_up_again_while_it_ends(libvirt, host, state, reason, is_up):
+    domain = Mock(UUIDString=lambda: UUID, maxMemory=lambda: 1024)
+    libvirt.open().getAllDomainStats.return_value = [(domain, {"state.state": state, "state.reason": reason})]
+    found = asyncio.run(host.domains())[UUID]
+    assert (found.end, found.is_up) == (None, is_up)
