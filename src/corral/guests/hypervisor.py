@@ -374,12 +374,12 @@ class Hypervisor:
         libvirt, parameters = self._libvirt, dict[str, object]()
         flags = libvirt.VIR_MIGRATE_LIVE | libvirt.VIR_MIGRATE_PEER2PEER | libvirt.VIR_MIGRATE_PERSIST_DEST
         flags |= libvirt.VIR_MIGRATE_AUTO_CONVERGE | libvirt.VIR_MIGRATE_TUNNELLED * (not self._is_direct)
+        flags |= libvirt.VIR_MIGRATE_UNSAFE  # The disks are on datastores, but libvirt may not know these as shared.
         if self._is_direct:
             parameters[libvirt.VIR_MIGRATE_PARAM_URI] = f"tcp://{target.address}"
         if self._bandwidth:
             parameters[libvirt.VIR_MIGRATE_PARAM_BANDWIDTH] = max(1, self._bandwidth >> 20)
         with self._connected() as connection:
-            flags |= libvirt.VIR_MIGRATE_UNSAFE * (connection.getLibVersion() < tpm.KNOWS_SHARED)
             domain = connection.lookupByUUIDString(uuid)
             tpm.release_lock(definition.parse(domain.XMLDesc()))
             (limit := threading.Timer(seconds, domain.abortJob)).start()

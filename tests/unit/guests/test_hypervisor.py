@@ -6,7 +6,7 @@ from unittest.mock import Mock
 import pytest
 
 from corral.guests import hypervisor
-from tests.unit.guests.test_files import UUID
+from tests.unit.guests.test_files import UUID, xml_with
 
 RUNNING, PAUSED, SHUTDOWN = 1, 3, 4
 
@@ -37,3 +37,14 @@ def test_the_source_of_a_migration_is_not_up_again_while_it_ends(libvirt, host, 
     libvirt.open().getAllDomainStats.return_value = [(domain, {"state.state": state, "state.reason": reason})]
     found = asyncio.run(host.domains())[UUID]
     assert (found.end, found.is_up) == (None, is_up)
+
+
+@pytest.mark.parametrize("version", [9_000_000, 11_003_000])
+def test_a_migration_does_not_need_the_datastore_in_shared_filesystems(libvirt, host, version):
+    for bit, name in enumerate(("LIVE", "PEER2PEER", "PERSIST_DEST", "AUTO_CONVERGE", "TUNNELLED", "UNSAFE")):
+        setattr(libvirt, f"VIR_MIGRATE_{name}", 1 << bit)
+    libvirt.open().getLibVersion.return_value = version
+    domain = libvirt.open().lookupByUUIDString.return_value = Mock(XMLDesc=xml_with)
+    asyncio.run(host.migrate(UUID, Mock(), 60))
+    _, _, flags = domain.migrateToURI3.call_args.args
+    assert flags & libvirt.VIR_MIGRATE_UNSAFE
