@@ -6,7 +6,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from functools import cache
 from pathlib import Path
 from typing import Any, Final, final
@@ -247,9 +247,11 @@ class Hypervisor:
 
         @cache
         def present(kind: str) -> set[str]:
-            if kind == "secret":
-                return {name for each in connection.listAllSecrets() for name in (each.UUIDString(), each.usageID())}
-            return set(connection.listNetworks() if kind == "network" else connection.listNWFilters())
+            # virtqemud passes these calls to other daemons. After their restart, only a new connection reaches them.
+            with closing(libvirt.open(self._uri)) as fresh:
+                if kind == "secret":
+                    return {name for each in fresh.listAllSecrets() for name in (each.UUIDString(), each.usageID())}
+                return set(fresh.listNetworks() if kind == "network" else fresh.listNWFilters())
 
         def of_cpu(needs: Needs, cpu: str) -> str:
             return cpu and refusal(

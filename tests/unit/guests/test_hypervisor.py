@@ -5,7 +5,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from corral.guests import hypervisor
+from corral.guests import definition, hypervisor
 from tests.unit.guests.test_files import UUID, xml_with
 
 RUNNING, PAUSED, SHUTDOWN = 1, 3, 4
@@ -48,3 +48,11 @@ def test_a_migration_does_not_need_the_datastore_in_shared_filesystems(libvirt, 
     asyncio.run(host.migrate(UUID, Mock(), 60))
     _, _, flags = domain.migrateToURI3.call_args.args
     assert flags & libvirt.VIR_MIGRATE_UNSAFE
+
+
+def test_a_network_is_found_after_a_restart_of_virtnetworkd(libvirt, host):
+    guest = definition.parse(xml_with("<interface type='network'><source network='lan'/></interface>"))
+    libvirt.open().listNetworks.side_effect = LibvirtError("internal error: client socket is closed")
+    fresh = libvirt.open.return_value = Mock(listNetworks=lambda: ["lan"])
+    assert asyncio.run(host.lacks([guest])) == {UUID: ([], "")}
+    fresh.close.assert_called_once()
