@@ -7,6 +7,7 @@ new one. These functions block.
 """
 
 import os
+import shutil
 import subprocess
 from contextlib import suppress
 from functools import cache
@@ -24,9 +25,15 @@ STARTS_TPM_LATE: Final = 7_002_000  # From this version on, the QEMU of a destin
 
 
 @cache
+def _capabilities(program: str, _modified: int) -> bytes:
+    """Asks swtpm once for each time of its file, because an upgrade may replace it while the service runs."""
+    return subprocess.check_output([program, "socket", "--print-capabilities"], timeout=30)
+
+
 def _can_pass_lock() -> bool:
     with suppress(OSError, subprocess.SubprocessError):
-        return b"cmdarg-migration" in subprocess.check_output(["swtpm", "socket", "--print-capabilities"], timeout=30)
+        if program := shutil.which("swtpm"):
+            return b"cmdarg-migration" in _capabilities(program, os.stat(program).st_mtime_ns)
     return False
 
 

@@ -262,3 +262,14 @@ def test_a_tpm_migrates_only_if_its_lock_is_passed_on(monkeypatch, is_aided, pas
     )
     assert (words in found, bool(found)) == (True, bool(words))
     assert tpm.obstacle(definition.parse(xml_with()), *versions) == ""
+
+
+def test_an_upgrade_of_swtpm_is_noticed(tmp_path, monkeypatch):
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.setattr(tpm, "status_of", lambda _: b"")
+    guest, program = definition.parse(xml_with("<tpm><backend type='emulator'/></tpm>")), tmp_path / "swtpm"
+    for modified, feature in enumerate(("", "cmdarg-migration")):
+        program.write_text(f"#!/bin/sh\necho {feature}\n")
+        program.chmod(0o755)
+        os.utime(program, (0, modified))
+        assert bool(tpm.obstacle(guest, 9_000_000, 7_002_000)) == bool(feature)
