@@ -56,12 +56,13 @@ def obstacle(live: Definition, libvirt_version: int, qemu_version: int) -> str:
         return ""
     if _can_pass_lock():
         return (
-            "libvirt does not know that the state of its TPM is shared; use libvirt 10.9 or later, add "
-            f"{path} to shared_filesystems in qemu.conf, and stop and start the guest"
+            "libvirt has not started its TPM as shared; stop and start the guest. If shared_filesystems in qemu.conf "
+            f"does not cover {path}, first add it on all hosts and restart libvirt (10.9 or later)"
         )
     if libvirt_version >= KNOWS_SHARED and (os.path.realpath(path) != TPM_STATE or _is_listed()):
         return (
-            f"its TPM needs swtpm 0.8 or later, or else a bind mount on {TPM_STATE} that is not in shared_filesystems"
+            f"its TPM needs swtpm 0.8 or later, or else a bind mount on {TPM_STATE} that is not in shared_filesystems; "
+            "restart libvirt after a change of that setting"
         )
     return "its TPM needs QEMU 7.2 or later" * (qemu_version < STARTS_TPM_LATE)
 

@@ -251,6 +251,7 @@ def test_a_host_without_the_link_to_a_datastore_is_noticed(tmp_path):
         (False, False, "", (8_000_000, 6_002_000), "QEMU 7.2"),
         (False, False, "<source path='/srv/data/tpm'/>", (11_003_000, 10_000_000), "swtpm 0.8"),
         (False, True, "", (10_000_000, 8_002_000), "shared_filesystems"),
+        (False, True, "", (11_003_000, 10_000_000), "restart libvirt"),
         (True, True, "", (11_003_000, 10_000_000), ""),
     ],
 )
