@@ -14,13 +14,7 @@ from msgspec.structs import replace
 from corral.guests import definition, hook, images, ledger, store, tpm
 from corral.guests.records import Copy, Guest
 from corral.guests.store import Store
-
-UUID = "00000000-0000-4000-8000-000000000001"
-
-
-def xml_with(devices="", os_part="", name="web"):
-    head = f"<name>{name}</name><uuid>{UUID}</uuid><memory>1024</memory>"
-    return f"<domain>{head}<os>{os_part}</os><devices>{devices}</devices></domain>"
+from tests.unit.guests.domains import UUID, xml_with
 
 
 def disk(path, more=""):

@@ -6,7 +6,7 @@ from unittest.mock import Mock
 import pytest
 
 from corral.guests import definition, hypervisor
-from tests.unit.guests.test_files import UUID, xml_with
+from tests.unit.guests.domains import UUID, xml_with
 
 RUNNING, PAUSED, SHUTDOWN = 1, 3, 4
 

@@ -1,5 +1,7 @@
 """The command `corral node` changes the nodes of any cluster, and causes the faults of a local one."""
 
+import asyncio
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +26,8 @@ from corral.deploy.nodelist import Wanted
 from corral.deploy.steps.member import note_of
 from corral.deploy.steps.requests import Restart
 from corral.localcluster.cluster import LocalCluster
+from corral.monitor.guests import guests_in
+from corral.monitor.snapshot import snapshot_at
 
 
 @click.group(cls=Commands)
@@ -199,10 +203,19 @@ def resume(reached: Reached, as_json: bool, node: str, *, only: str | None, no_r
         raise click.UsageError("--only is for a paused process of `corral up`")
     if reached.local is not None:
         local, number = _chosen(reached.local, node)
-        waits = local.config.node(number).standby or note_of(str(local.files(number).socket)).exists()
-        if only is not None or not waits or local.is_paused(number):
+        if only is not None or local.is_paused(number) or not _is_in_maintenance(local, number):
             _report_if_none(local.resume(number, only), number, only or "corrald")
             _print(as_json)
             return
     with reached.nodes(node, ssh) as cluster:
         _print(as_json, cluster.resume(node, with_guests=not no_return))
+
+
+def _is_in_maintenance(local: LocalCluster, number: NodeId) -> bool:
+    """Returns whether a node of a local cluster is on standby, or still lacks its mounts or guests after a standby."""
+    socket = str(local.files(number).socket)
+    if local.config.node(number).standby or note_of(socket).exists():
+        return True
+    with suppress(ClusterError):
+        return any(guest.returns_to == number for guest in guests_in(asyncio.run(snapshot_at(socket))).guests)
+    return False
