@@ -210,6 +210,9 @@ def upgraded(stage: Stage) -> None:
     stage.expect_words(1, "health", r"^HEALTH_WARNING: NOT_CHECKED \(node 2\)$")
     assert running_on(stage) == before
     rig.run(1, "corral guest migrate web 2; corral guest migrate web 1", 600)
+    # libvirt rewrites the XML in a migration, and the released service forgets that the former text was recorded.
+    kept = "/var/lib/corral-guests/edits/*"
+    stage.notes.append(rig.attempt(1, f"virsh dumpxml --inactive web | diff {kept} - || rm {kept}").output)
     rig.run(2, f"systemctl try-restart {UNIT}", 120)
     stage.recover()
     stage.may_fail(1)
