@@ -127,7 +127,9 @@ class Restarter:
         if guest.starter == me.node and guest.uuid not in facts.starting:
             guest = replace(guest, starter=0)
         if (own := guest.runner_on(me.node)) and (end := rules.end_in_testimony(guest, own, me, is_own=True)):
-            guest = rules.ended(guest, own, end, facts.label)
+            # The result of a start that is under way shows whether an unknown end was only a failed start.
+            is_undecided = end is End.UNKNOWN and guest.uuid in facts.starting
+            guest = guest if is_undecided else rules.ended(guest, own, end, facts.label)
         if (domain := facts.domains.get(guest.uuid)) and domain.is_up:
             guest = rules.running(guest, template)
         if (own := guest.runner_on(me.node)) and own.boot == me.boot:

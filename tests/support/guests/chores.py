@@ -175,6 +175,27 @@ async def a_guest_that_stands_still_is_shown(world):
     assert "has been starting on h1" in world.shown()["hangs"].why
 
 
+async def a_late_admission_gives_no_guest_up(world):
+    """libvirt restarts while its hook waits, and the service admits that start when it has begun the next one."""
+    await world.add_guest("g", 1, hosts=(1,))
+    host = world.hosts[1]
+    store, hypervisor, start = host.service.store, host.service.hypervisor, host.service.hypervisor.start
+
+    async def start_late(uuid, **options):
+        await asyncio.sleep(10)
+        await start(uuid, **options)
+
+    async def restart_libvirt(*_):
+        del store.misplaced
+        hypervisor.start = start_late
+        host.libvirt.restart()
+        await asyncio.sleep(3)
+
+    store.misplaced = restart_libvirt
+    with faults.qemu_crashes(world, host):
+        await runs_within(world, "g", 60)
+
+
 async def a_drain_moves_all_guests_that_can_move(world):
     await world.add_guest("bound", 1, priority=90, hosts=(1,))
     await world.add_guest("free", 1)
@@ -235,6 +256,7 @@ STORIES = (
     a_fenced_host_continues_no_guest_that_was_unprotected,
     a_host_returns_around_the_start_of_its_guest,
     a_guest_that_stands_still_is_shown,
+    a_late_admission_gives_no_guest_up,
     a_drain_moves_all_guests_that_can_move,
     a_drain_forgets_the_errors_of_an_interrupted_one,
     a_drain_waits_for_a_guest_that_arrives,
