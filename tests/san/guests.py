@@ -189,10 +189,11 @@ def own_network(stage: Stage) -> None:
     stage.expect_words(old, "health", "GUEST_CANNOT_MIGRATE: guests would fail to migrate from .* Connection refused")
     serve(new, f"--migration-address {address(new, CONTROL)}")
     stage.recover()
-    rig.run(old, "virt-admin daemon-log-filters 2:qemu.qemu_monitor; virt-admin daemon-log-outputs 2:file:/tmp/monitor")
-    rig.run(old, f"corral guest migrate web {new}", 300)
-    assert f'"max-bandwidth":{3 << 20}' in rig.run(old, "grep max-bandwidth /tmp/monitor")
-    assert f"{address(new, CONTROL)}:49152" in "".join(rig.run_on_nodes("ss --tcp --all --numeric"))
+    rig.run(old, "virt-admin daemon-log-filters '2:qemu.qemu_monitor 1:qemu.qemu_migration'")
+    rig.run(old, f"virt-admin daemon-log-outputs 1:file:/tmp/libvirt.log; corral guest migrate web {new}", 300)
+    logged = rig.run(old, "grep -E 'max-bandwidth|PerformNative' /tmp/libvirt.log")
+    assert f'"max-bandwidth":{3 << 20}' in logged, logged
+    assert f"uri=tcp://{address(new, CONTROL)}:" in logged, logged
     for node in (old, new):
         serve(node, "")
 

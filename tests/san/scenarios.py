@@ -132,7 +132,7 @@ PLAN: Final = {
     CHANGING: ("node-added", "", ""),
     PROXMOX: ("weekly-jobs health catch-up majority-lost", "", ""),
     GUESTS: (
-        "host-reboots own-network switch-reboots host-isolated restarts keeper-hangs outages host-without-paths "
+        "own-network host-reboots switch-reboots host-isolated restarts keeper-hangs outages host-without-paths "
         "host-lost",
         "",
         "",
