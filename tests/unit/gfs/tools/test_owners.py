@@ -11,7 +11,7 @@ from corral.gfs.tools import mkfs
 from corral.gfs.tools.fsck import lostfound
 from corral.gfs.tools.fsck.findings import Findings, Report
 from tests.support.gfs import wrecks
-from tests.support.gfs.aged import Life, contents, fallocate, fill, finish, share, unmarked_nodes
+from tests.support.gfs.aged import Life, contents, fallocate, fill, finish, owned, share, unmarked_nodes
 from tests.support.gfs.mounted import Mounted, fails
 from tests.support.gfs.world import BLOCK
 from tests.support.plants.beside import caught_by
@@ -350,6 +350,30 @@ def test_the_journal_of_an_earlier_filesystem_restores_no_file() -> None:
     m.forget()
     (number,) = numbers
     assert "/file" not in m.repaired({number: fmt.ZERO_BLOCK})[1], "GFS-144"
+
+
+@pytest.mark.parametrize("is_in_journal", [True, False])
+def test_a_leaf_of_an_earlier_filesystem_adds_no_name_to_a_table_that_lacks_it(is_in_journal: bool) -> None:
+    """It has no fsid, and lies in reserved space whose owner is lost. Its filesystem had the same formal numbers."""
+    m = Lun()
+    m.mkdir("guests")
+    m.write("thick", b"T" * 2 * BLOCK)
+    for index in range(20):
+        m.touch(f"guests/{index:0200}")
+    m.forget()
+    m.write("guests/present", b"A")
+    m.remount()
+    (leaf,) = (at for at in wrecks.metadata_by_kind(m.disk.content)[fmt.LEAF] if b"present" in m.block(at))
+    place, former = min(owned(m.disk.content, m.number("thick"))), bytearray(m.block(leaf))
+    at = former.index(b"present") - fmt.DIRENT.size
+    formal, number, _, *rest = fmt.DIRENT.unpack_from(former, at)
+    fmt.DIRENT.pack_into(former, at, formal, number, fmt.name_hash(b"earlier"), *rest)
+    stray = fmt.seal(former.replace(b"present", b"earlier"), fmt.LEAF, place, 1)
+    if not is_in_journal:
+        m.forget()
+    _, files = m.repaired({leaf: fmt.ZERO_BLOCK, m.number("thick"): fmt.ZERO_BLOCK, place: stray})
+    (path,) = (path for path, content in files.items() if content == b"A")
+    assert path.startswith("/guests/present" if is_in_journal else "/lost+found/"), "GFS-144"
 
 
 def test_a_root_that_seems_older_than_its_filesystem_keeps_its_names() -> None:

@@ -217,12 +217,27 @@ class Adoption:
                 is_proven = is_old or bool(fmt.fsid_of(block))
                 names = [Name(each.name, *each[2:]) for each in leaf.area.listing()]
                 entries += [FoundName(name, leaf.number, is_proven, is_old) for name in names]
+        # A leaf without the fsid for which the directory has no place may be one of a former filesystem.
+        proven = {each.entry[1:] for each in entries if each.is_proven}
+        has_strays = not all(each.is_proven for each in entries) and await self._lists_all_leaves(directory)
+        if has_strays:
+            entries = [each for each in entries if each.is_proven or each.entry[1:] not in proven]
         wanted: list[FoundName] = []
         for each in sorted(entries, key=lambda each: each.entry.number):
             recorded = await self._groups.state(each.entry.number)
             if await self._lacks_name(each.entry, recorded):
-                wanted.append(each._replace(is_proven=each.is_proven or recorded == DINODE_STATE))
+                wanted.append(each._replace(is_proven=each.is_proven or (recorded == DINODE_STATE and not has_strays)))
         return wanted
+
+    async def _lists_all_leaves(self, directory: int) -> bool:
+        """Returns whether the hash table of a directory leads to as many blocks, sound or lost, as its dinode counts,
+        and no leaf contradicts it."""
+        if directory in self._outdated or directory in self._survey.reserved or not self._survey.is_entered(directory):
+            return False
+        parts = await self._survey.reader.parts(directory)
+        lost = {error.number for error in parts.damage}
+        is_counted = parts.inode.blocks == 1 + len(parts.meta) + len(lost)
+        return is_counted and lost.isdisjoint(parts.meta) and parts.leaves + len(lost) > 0
 
     async def _lacks_name(self, entry: Name, recorded: int | None) -> bool:
         survey, number = self._survey, entry.number
