@@ -376,6 +376,30 @@ def test_a_leaf_of_an_earlier_filesystem_adds_no_name_to_a_table_that_lacks_it(i
     assert path.startswith("/guests/present" if is_in_journal else "/lost+found/"), "GFS-144"
 
 
+@pytest.mark.parametrize("witness", ["journal", "leaf"])
+def test_a_removed_file_whose_dinode_had_a_later_file_gets_no_name_back(witness: str) -> None:
+    """The later file has lost the write of its dinode, and its name. The second journal has the former name."""
+    m = Lun()
+    m.mkdir("guests")
+    m.remount()
+    m.write("guests/former", b"A" * 2 * BLOCK)
+    m.move_to(1)
+    m.touch("guests/other")
+    m.move_to(0)
+    old = m.block(number := m.number("guests/former"))
+    m.rm("guests/former")
+    m.move_to(0)
+    m.touch("guests/new")
+    m.forget()
+    for index in range(2 if witness == "journal" else 162):
+        m.write("guests/new", b"B" * BLOCK, 2 * index * BLOCK)
+    assert m.number("guests/new") == number
+    if witness == "leaf":
+        m.forget()
+    _, files = m.repaired({number: old, m.number("guests"): fmt.ZERO_BLOCK})
+    assert [path for path, content in files.items() if b"B" in content] == [f"/lost+found/#{number}"], "GFS-144"
+
+
 def test_a_root_that_seems_older_than_its_filesystem_keeps_its_names() -> None:
     """The repair of 0.2.0 makes a new root without an fsid, and the clock of its host may be wrong."""
     m = Lun()

@@ -82,6 +82,8 @@ class Adoption:
 
     async def run(self) -> None:
         await self._admission.examine(self._found)
+        for number in filter(self._admission.has, self._found.dinodes):
+            await self._extents.doubt_if_reused(number)
         await self._directories()
         for parent, entry in self._walk.old_names:
             await self._walk.visit(parent, bytearray(entry.pack()))

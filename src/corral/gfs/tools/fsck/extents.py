@@ -122,6 +122,20 @@ class FoundExtents:
                     kept.append((logical + begin - first, physical + begin - first, end - begin))
         return sorted(kept), refused
 
+    async def doubt_if_reused(self, number: int) -> None:
+        """Doubts a found dinode if a journal or a found node shows a later file in its block. That file may have lost
+        the write of its dinode. Only the clocks order the two, so the found one keeps its content."""
+        survey = self._survey
+        stamps = {(image.formal, image.btime_ns) for image in self._history.images(fmt.DINODE, number)}
+        for at in self._found.nodes.get(number, ()):
+            with suppress(BlockDamaged):
+                stamps.add(stamp_of(bytes(await survey.blocks.read(at, fmt.EXTENT_NODE, number))))
+        if stamps:
+            with suppress(BlockDamaged):
+                inode = await survey.reader.inode(number)
+                if any(stamp[1] > inode.ctime_ns and not may_belong(stamp, inode.stamp) for stamp in stamps):
+                    survey.guess(number, (await survey.reader.parts(number)).tree.items)
+
     async def clip(self, parts: Parts) -> None:
         """Removes the blocks that an old version of a file has given up since, and notes them as gaps."""
         parts.tree.items, refused = await self._usable(parts.tree.items, parts.family, is_sure=False)
