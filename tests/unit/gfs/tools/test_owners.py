@@ -400,6 +400,27 @@ def test_a_removed_file_whose_dinode_had_a_later_file_gets_no_name_back(witness:
     assert [path for path, content in files.items() if b"B" in content] == [f"/lost+found/#{number}"], "GFS-144"
 
 
+def test_a_node_of_a_lost_file_among_its_data_shows_an_old_version() -> None:
+    """The search reads no claimed block, so only the journal leads to that node."""
+    m = Lun()
+    m.write("image", b"A" * 190 * BLOCK)
+    m.touch("other")
+    m.write("room", b"r" * 250 * BLOCK)
+    fill(m, "ballast")
+    m.remount()
+    old, had = m.block(number := m.number("image")), owned(m.disk.content, number)
+    for name in ("image", "room"):
+        m.truncate(name, 0)
+    m.forget()
+    m.remount()
+    other = m.thin("other", b"B", 400)
+    assert m.leaf("other") in had
+    m.move_to(1)
+    m.forget()  # Now no image in the first journal is certainly the last one.
+    _, files = m.repaired({number: old, other: fmt.ZERO_BLOCK})
+    assert "/image" not in set(files), "GFS-144"
+
+
 def test_a_root_that_seems_older_than_its_filesystem_keeps_its_names() -> None:
     """The repair of 0.2.0 makes a new root without an fsid, and the clock of its host may be wrong."""
     m = Lun()

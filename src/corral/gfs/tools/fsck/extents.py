@@ -13,7 +13,7 @@ from corral.gfs.disk import format as fmt
 from corral.gfs.disk.extentnode import END, MARK, NUMBER, Extent, ExtentNode, Stamp, may_belong
 from corral.gfs.disk.format import BLOCK, FREE, BlockDamaged
 from corral.gfs.locking.glock import INODE, Glock
-from corral.gfs.tools.fsck.blocks import number_of, stamp_of
+from corral.gfs.tools.fsck.blocks import corrected, number_of, stamp_of
 from corral.gfs.tools.fsck.claims import Range, divide, merged, overlaps
 from corral.gfs.tools.fsck.evidence.history import History
 from corral.gfs.tools.fsck.groups import Groups
@@ -56,12 +56,14 @@ class FoundExtents:
         self._history: Final = history
         self._found: Final = found
 
-    async def _candidates(self, owner: int, stamp: Stamp) -> tuple[list[Candidate], list[int]]:
+    async def _candidates(self, owner: int, stamp: Stamp, reached: set[int]) -> tuple[list[Candidate], list[int]]:
         """Returns the found leaves of a file, the likeliest first, and the blocks of its found index nodes. A field of
-        `stamp` is 0 if it is lost. Without a formal number, it returns the nodes of all files that had this dinode."""
+        `stamp` is 0 if it is lost. Without a formal number, it returns the nodes of all files that had this dinode.
+        The walk has claimed the nodes in `reached`."""
         blocks, groups = self._survey.blocks, self._groups
         named: set[int] = set()
-        for image in self._history.images(fmt.EXTENT_NODE, owner):
+        images = self._history.images(fmt.EXTENT_NODE, owner)
+        for image in images:
             with suppress(BlockDamaged):
                 node = _node(await self._history.read(image), owner, blocks.end)
                 named.update(child.number for child in node.children)
@@ -98,7 +100,18 @@ class FoundExtents:
                 leaf.number not in named,
             )
         )
+        await self._note_covered(owner, named.union(image.number for image in images) - reached)
         return leaves, inner
+
+    async def _note_covered(self, owner: int, numbers: set[int]) -> None:
+        """Looks for nodes of a file in those of these blocks that the scan has left out, because they are claimed. A
+        replayed image proves nothing, because the disk may have data in its place."""
+        survey = self._survey
+        for number in sorted(numbers - survey.replayed):
+            if survey.claims.covers(number) and not survey.is_unclaimed(number):
+                block = corrected(bytes(await survey.blocks.device.read(number)))
+                if block is not None and survey.blocks.fits(block, number, fmt.EXTENT_NODE, owner):
+                    survey.covered.add(number)
 
     async def _usable(
         self, items: list[Extent], family: tuple[int, int], *, is_sure: bool, is_current: bool = False
@@ -163,7 +176,7 @@ class FoundExtents:
         extents: list[Extent] = []
         spans: list[Range] = []
         formal = stamp[0]
-        leaves, inner = await self._candidates(number, stamp) if number in self._found.nodes else ([], [])
+        leaves, inner = await self._candidates(number, stamp, set())
         self._survey.replaced.update(filter(self._groups.trusts, inner))
         for leaf in leaves:
             formal = formal or leaf.formal
@@ -187,9 +200,8 @@ class FoundExtents:
 
     async def _complete(self, parts: Parts) -> None:
         findings, inode, tree = self._survey.findings, parts.inode, parts.tree
-        leaves, inner = (
-            await self._candidates(inode.number, inode.stamp) if tree.gaps or tree.hides_leaves else ([], [])
-        )
+        lacks_nodes = bool(tree.gaps) or tree.hides_leaves
+        leaves, inner = await self._candidates(inode.number, inode.stamp, tree.nodes) if lacks_nodes else ([], [])
         lost_nodes = sum(gap.level >= 0 for gap in tree.gaps) + len(inner) * any(gap.level > 1 for gap in tree.gaps)
         lacking = inode.blocks - 1 - len(parts.meta) - lost_nodes - sum(item[2] for item in tree.items)
         mapped = merged([(logical, logical + count) for logical, _, count in tree.items])

@@ -84,6 +84,7 @@ class Survey:
         self.directories: Final[dict[int, dict[bytes, Name]]] = {}
         self.files: Final[dict[int, list[Extent]]] = {}
         self.replaced: Final[set[int]] = set()  # New trees replace these found nodes, so to free them is no loss.
+        self.covered: Final[set[int]] = set()  # These sound nodes of damaged files lie in blocks that others claim.
         self.guessed: Final[set[int]] = set()  # These files have written extents that may be outdated.
         self.doubts: Final[dict[int, str]] = {}  # Each of these files may have the data of another, for this reason.
         self._of_family: Final[dict[tuple[int, int], list[Range]]] = {}

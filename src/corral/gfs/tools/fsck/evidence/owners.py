@@ -97,12 +97,13 @@ class Owners:
         if groups.damaged or groups.claimed() != groups.counted or groups.recorded == groups.counted:
             for index in groups.differing():
                 (unclear if index in groups.outdated else freed).extend(await groups.unrecorded(index))
-        contested = merged(survey.claims.contested + self._families.contested)
+        covered = [(at, at + 1) for at in survey.covered]
+        contested = merged(survey.claims.contested + self._families.contested + covered)
         uncounted = self._families.uncounted()
         if not (disputed := merged(freed + unclear + contested + uncounted)):
             return
         files: list[_Claimant] = []
-        metadata = [(at, at + 1) for at in survey.reserved]
+        metadata = covered + [(at, at + 1) for at in survey.reserved]
         async for parts, extents in claimants(survey, disputed):
             number = parts.inode.number
             metadata += [(at, at + 1) for at in (number, *parts.meta) if overlaps(at, at + 1, contested)]
