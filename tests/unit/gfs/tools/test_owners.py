@@ -421,6 +421,24 @@ def test_a_node_of_a_lost_file_among_its_data_shows_an_old_version() -> None:
     assert "/image" not in set(files), "GFS-144"
 
 
+def test_a_file_that_lacks_a_node_is_in_doubt_if_commits_are_lost() -> None:
+    """These commits have given the node and some data to another file. No bitmap in its place shows that."""
+    m = Lun()
+    m.thin("image", b"A", 400)
+    m.touch("other")
+    fill(m, "ballast")
+    m.remount()
+    ring, leaf, kinds = m.volume.journal.ring, m.leaf("image"), wrecks.metadata_by_kind(m.disk.content)
+    old = {at: m.block(at) for kind in (fmt.DINODE, fmt.RGRP, fmt.EXTENT_NODE) for at in kinds[kind]}
+    m.trim("image", 0, 600)
+    m.write("other", b"B" * 250 * BLOCK)
+    m.sync()
+    assert m.block(leaf) == b"B" * BLOCK
+    old = {at: block for at, block in old.items() if m.block(at) != b"B" * BLOCK}
+    _, files = m.repaired(old | dict.fromkeys(map(ring.address, range(ring.blocks)), fmt.ZERO_BLOCK))
+    assert not files.get("/image", b"").count(b"B"), "GFS-144"
+
+
 def test_a_root_that_seems_older_than_its_filesystem_keeps_its_names() -> None:
     """The repair of 0.2.0 makes a new root without an fsid, and the clock of its host may be wrong."""
     m = Lun()

@@ -225,6 +225,8 @@ class FoundExtents:
         self.give(inode.number, added, parts.family)
         if lacking or (old and unproven):  # Otherwise the number of blocks in the dinode confirms the leaves.
             self._survey.guess(inode.number, unproven)
+        if lacking and self._history.may_lack_replay():  # A lost commit may have freed the missing node, and more.
+            self._survey.guess(inode.number, tree.items + added)
         if tree.misplaced or tree.hides_leaves:
             message = "a wrong index entry or an outdated node has hidden a part of its content; check the file"
             findings.add("unverified", inode.number, message, inode.number)

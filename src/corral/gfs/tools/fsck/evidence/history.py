@@ -92,6 +92,11 @@ class History:
             image = Image(*order, number, formal, address, slot, wall_ns)
             self._images.setdefault((kind, owner), []).append(image)
 
+    def may_lack_replay(self) -> bool:
+        """Returns whether a journal is damaged or missing. Its commits may never have reached their places."""
+        journals = self._journals
+        return bool(journals.damaged) or any(slot not in journals.rings for slot in range(self._superblock.journals))
+
     def owners(self, kind: int) -> list[int]:
         return sorted(owner for each, owner in self._images if each == kind)
 
