@@ -168,12 +168,18 @@ class Groups:
         lacks_dinodes = self.counted is not None and self.counted.dinodes > self.recorded.dinodes
         return not self.agree() and (lacks_dinodes or bool(self.damaged) or not self.is_whole())
 
-    async def judge(self, logged: dict[int, int]) -> None:
-        """Decides which bitmaps can be trusted. `logged` has the highest generation of each header in the journals."""
-        self.outdated.update(i for i, own in self._generations.items() if logged.get(self._entries[i][0], 0) > own)
+    async def judge(self, committed: dict[int, int], unproven: dict[int, int]) -> None:
+        """Decides which bitmaps can be trusted, by the highest generation of each header in the journals. An `unproven`
+        one may be of a torn commit, so it counts only if the totals do not confirm the bitmaps."""
+        self.outdated.update(self._older_than(committed))
+        if self.recorded != self.counted:
+            self.doubted.update(self._older_than(unproven))
         self.doubted.update(self.damaged, self.outdated, await self.contradicted())
         if not self._fit_totals():
             self.doubted.update(range(len(self._entries)))
+
+    def _older_than(self, logged: dict[int, int]) -> list[int]:
+        return [index for index, own in self._generations.items() if logged.get(self._entries[index][0], 0) > own]
 
     async def contradicted(self) -> list[int]:
         """Returns the trusted groups in which a file has a block that is recorded as free."""

@@ -170,9 +170,8 @@ class Repair:
         seems_clean = groups.agree() and not survey.superblock.is_damaged
         if is_first or not seems_clean:  # A disk that has lost all writes of a commit seems clean.
             await history.load(survey.progress, only_runs=seems_clean)
-            newest = [history.images(fmt.RGRP, number)[0] for number in history.owners(fmt.RGRP)]
             groups.doubted.update(self._contradicted if is_first else ())
-            await groups.judge({image.number: image.generation for image in newest if image.is_committed})
+            await groups.judge(history.of_groups(is_committed=True), history.of_groups(is_committed=False))
         return _Walked(survey, system, groups, walk, settlement)
 
     async def _first_walk(self, journals: Journals, history: History) -> _Walked:

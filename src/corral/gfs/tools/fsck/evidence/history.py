@@ -108,6 +108,11 @@ class History:
         """Returns the newest image of each block of this kind that is known to be of the file `formal`."""
         return {image.number: image for image in reversed(self.images(kind, owner)) if image.formal == formal}
 
+    def of_groups(self, *, is_committed: bool) -> dict[int, int]:
+        """Returns the highest generation of each header of a group, inside the runs or outside them."""
+        images = [image for number in self.owners(fmt.RGRP) for image in reversed(self.images(fmt.RGRP, number))]
+        return {image.number: image.generation for image in images if image.is_committed == is_committed}
+
     def is_last(self, newest: Image) -> bool:
         """Returns whether the newest image of a block is certainly from its last commit. That is so if all other
         journals reach back to its time, because they would have a later image."""

@@ -1,0 +1,43 @@
+"""An intact file comes back although the journals and the bitmaps that show it are damaged too (GFS-106)."""
+
+from corral.gfs.disk import format as fmt
+from tests.support.gfs.aged import contents
+from tests.support.gfs.mounted import Mounted
+from tests.support.gfs.world import BLOCK
+from tests.support.gfs.wrecks import metadata_by_kind
+
+CONTENT = b"intact" * 2000
+
+
+def number_of(m: Mounted, path: str) -> int:
+    return m.volume.kernel.number_of(m.ino(path))
+
+
+def saved(m: Mounted, *numbers: int) -> dict[int, bytes]:
+    return {number: bytes(m.disk.content[number * BLOCK : (number + 1) * BLOCK]) for number in numbers}
+
+
+def log_headers(m: Mounted) -> set[int]:
+    return set(metadata_by_kind(m.disk.content)[fmt.LOG_HEADER])
+
+
+def repaired(m: Mounted, damage: dict[int, bytes]) -> dict[str, bytes | None]:
+    for number, block in damage.items():
+        m.disk.content[number * BLOCK : (number + 1) * BLOCK] = block
+    assert m.check(repair=True).repaired
+    m.mount()
+    files = {path: content for path, (_, content) in contents(m).items()}
+    m.unmount_clean()
+    return files
+
+
+def test_a_header_before_a_gap_in_the_journal_puts_its_group_in_doubt() -> None:
+    m = Mounted(4096)
+    old, earlier = saved(m, *(each.number for each in m.volume.rgrps)), log_headers(m)
+    m.write("file", CONTENT)
+    m.sync()
+    gap = dict.fromkeys(log_headers(m) - earlier, fmt.ZERO_BLOCK)
+    m.run(m.fs.destroy())
+    for number in (m.volume.root, m.volume.system[b"statfs"][1]):
+        m.ruin(number)
+    assert CONTENT in repaired(m, old | gap).values()
