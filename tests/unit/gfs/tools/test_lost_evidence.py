@@ -41,3 +41,23 @@ def test_a_header_before_a_gap_in_the_journal_puts_its_group_in_doubt() -> None:
     for number in (m.volume.root, m.volume.system[b"statfs"][1]):
         m.ruin(number)
     assert CONTENT in repaired(m, old | gap).values()
+
+
+def torn_journal(m: Mounted) -> dict[int, bytes]:
+    """Returns the damage that takes the first journal back to its present state, with a hole in its first commit."""
+    m.write("last", b"")
+    m.sync()
+    first = min(log_headers(m))
+    descriptor = min(metadata_by_kind(m.disk.content)[fmt.LOG_DESCRIPTOR])
+    return saved(m, *range(first, first + 256)) | {descriptor: fmt.ZERO_BLOCK}
+
+
+def test_a_bitmap_from_a_damaged_journal_takes_no_name_from_a_later_file() -> None:
+    m = Mounted(4096)
+    m.touch("early")
+    m.sync()
+    journal = torn_journal(m)
+    m.write("file", CONTENT)
+    lost = [m.volume.rgrp_of(number_of(m, "file")).number, m.volume.system[b"statfs"][1]]
+    m.run(m.fs.destroy())
+    assert repaired(m, journal | dict.fromkeys(lost, fmt.ZERO_BLOCK)).get("/file") == CONTENT

@@ -119,6 +119,7 @@ class Blocks:
         self.pending: Final = pending
         self.unreadable: Final = unreadable
         self.proposed: Final[set[int]] = set()  # Their pending images replace whatever is in their places.
+        self.lost: Final[set[int]] = set()  # Only their pending images are left, which may be of any age.
         self.substitutes: Final[dict[int, bytes]] = {}
         self._windows: Final[dict[int, bytes]] = {}
         self._alone: Final[dict[int, bytes]] = {}
@@ -161,6 +162,8 @@ class Blocks:
         image = self.pending.get(number)
         if image is not None and self.fits(image, number, kind, owner):
             is_proposed = number in self.proposed
+            if best is None:
+                self.lost.add(number)
             if best is None or is_proposed or _is_newer(image, best):
                 return image
         if best is None or not self.fits(best, number, kind, owner):

@@ -49,7 +49,8 @@ class Groups:
         self.recorded = Totals(0, 0)
         self.unlinked: Final[list[int]] = []
         self.doubted: Final[set[int]] = set()
-        self.outdated: Final[set[int]] = set()  # A journal has a newer header of these groups.
+        self.outdated: Final[set[int]] = set()  # These have a newer header in a journal, or may have lost one.
+        self._restored: Final[set[int]] = set()  # An image from a damaged journal stands in for a lost bitmap.
         self._generations: Final[dict[int, int]] = {}
         self.is_overwritten = False  # A header has been replaced by something that is no block of corral.
         self._recorded: Final[dict[int, _Summary]] = {}
@@ -78,6 +79,8 @@ class Groups:
             return
         for number in range(rgrp.number, rgrp.data0):
             survey.confirm(number)
+            if number in survey.blocks.lost:
+                self._restored.add(index)
         self._recorded[index] = _summary(rgrp.bits, rgrp.blocks, rgrp.free, rgrp.dinodes)
         self._generations[index] = rgrp.generation
         self.unlinked.extend(rgrp.unlinked_numbers())
@@ -174,6 +177,7 @@ class Groups:
         self.outdated.update(self._older_than(committed))
         if self.recorded != self.counted:
             self.doubted.update(self._older_than(unproven))
+            self.outdated.update(self._restored)
         self.doubted.update(self.damaged, self.outdated, await self.contradicted())
         if not self._fit_totals():
             self.doubted.update(range(len(self._entries)))
