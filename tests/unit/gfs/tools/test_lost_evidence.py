@@ -1,7 +1,7 @@
 """An intact file comes back although the journals and the bitmaps that show it are damaged too (GFS-106)."""
 
 from corral.gfs.disk import format as fmt
-from tests.support.gfs.aged import contents
+from tests.support.gfs.aged import contents, fallocate
 from tests.support.gfs.mounted import Mounted
 from tests.support.gfs.world import BLOCK
 from tests.support.gfs.wrecks import metadata_by_kind
@@ -61,3 +61,17 @@ def test_a_bitmap_from_a_damaged_journal_takes_no_name_from_a_later_file() -> No
     lost = [m.volume.rgrp_of(number_of(m, "file")).number, m.volume.system[b"statfs"][1]]
     m.run(m.fs.destroy())
     assert repaired(m, journal | dict.fromkeys(lost, fmt.ZERO_BLOCK)).get("/file") == CONTENT
+
+
+def test_the_old_image_of_a_lost_dinode_hides_no_later_file() -> None:
+    m = Mounted(4096)
+    m.touch("shrunk")
+    m.sync()
+    fallocate(m, "shrunk", 0, 3400, 0)
+    journal, lost = torn_journal(m), [m.volume.root, number_of(m, "shrunk")]
+    m.truncate("shrunk", 0)
+    m.remount()
+    m.mkdir("d")
+    m.write("d/file", CONTENT)
+    m.run(m.fs.destroy())
+    assert CONTENT in repaired(m, journal | dict.fromkeys(lost, fmt.ZERO_BLOCK)).values()

@@ -8,9 +8,10 @@ from typing import Final, final
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.device import Device
 from corral.gfs.disk.format import BLOCK, DINODE_STATE, FREE, UNLINKED, USED
-from corral.gfs.tools.fsck.blocks import corrected, kind_of, number_of, owner_of
+from corral.gfs.tools.fsck.blocks import changed_at, corrected, kind_of, number_of, owner_of
 from corral.gfs.tools.fsck.claims import merged, ranges_in, select
 from corral.gfs.tools.fsck.groups import Groups
+from corral.gfs.tools.fsck.parts import range_of
 from corral.gfs.tools.fsck.survey import Survey
 
 PIECE: Final = 256  # blocks in one read: 1 MiB, which the disk copies only once
@@ -67,6 +68,25 @@ class Found:
             (self.leaves if kind == fmt.LEAF else self.nodes).setdefault(owner_of(block), []).append(number)
 
 
+async def _hidden_dinodes(survey: Survey, indexes: set[int]) -> list[int]:
+    """Returns the dinodes in these groups that lie in the extents of a file whose lost dinode a damaged journal has
+    replaced. The file may have freed these blocks since. Only later dinodes with the fsid count, which no guest can
+    forge."""
+    blocks = survey.blocks
+    hidden: set[int] = set()
+    for owner in filter(survey.is_entered, sorted(blocks.lost - survey.reserved)):
+        parts = await survey.reader.parts(owner)
+        ranges = [each for each in map(range_of, parts.tree.items) if survey.claims.index_of(each[0]) in indexes]
+        runs = [(at, min(PIECE, end - at)) for first, end in merged(ranges) for at in range(first, end, PIECE)]
+        for at in range(0, len(runs), PIECES):
+            survey.progress("blocks of a restored file", at, len(runs))
+            for number, kind, block in await _metadata_of(blocks.device, runs[at : at + PIECES]):
+                is_later = kind == fmt.DINODE and changed_at(block) > parts.inode.ctime_ns
+                if is_later and fmt.fsid_of(block) == blocks.fsid and not survey.is_entered(number):
+                    hidden.add(number)
+    return sorted(hidden)
+
+
 async def scan(survey: Survey, groups: Groups, is_empty: Callable[[int, int], bool]) -> Found:
     """Reads the unclaimed blocks. It leaves out those that a trusted bitmap records as free."""
     found, blocks = Found(), survey.blocks
@@ -93,6 +113,7 @@ async def scan(survey: Survey, groups: Groups, is_empty: Callable[[int, int], bo
             for number, _, block in await _metadata_of(blocks.device, batch):
                 if blocks.is_ours(block) and number not in blocks.pending and survey.is_unclaimed(number):
                     found.add(number, block)
+    found.dinodes.extend(await _hidden_dinodes(survey, set(indexes)))
     for number, image in sorted(blocks.pending.items()):
         if survey.is_unclaimed(number):
             found.add(number, image)
