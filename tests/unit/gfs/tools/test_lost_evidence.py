@@ -75,3 +75,18 @@ def test_the_old_image_of_a_lost_dinode_hides_no_later_file() -> None:
     m.write("d/file", CONTENT)
     m.run(m.fs.destroy())
     assert CONTENT in repaired(m, journal | dict.fromkeys(lost, fmt.ZERO_BLOCK)).values()
+
+
+def test_a_newer_header_shows_that_a_journal_has_lost_its_end() -> None:
+    """All dinodes of the journal that could show it are lost."""
+    m = Mounted(4096)
+    m.touch("file")
+    m.remount()
+    m.write("early", b"e" * 9000)
+    m.sync()
+    first = min(log_headers(m))
+    journal = saved(m, *range(first, first + 256))
+    m.write("file", CONTENT)
+    lost = [m.volume.system[name][1] for name in (b"statfs", b"statfs_change0", b"inum_range0")]
+    m.run(m.fs.destroy())
+    assert repaired(m, journal | dict.fromkeys(lost, fmt.ZERO_BLOCK)).get("/file") == CONTENT

@@ -46,7 +46,7 @@ async def closing_header(device: Device, ring: Ring, slot: int, uuid: bytes) -> 
 class Journals:
     """Replays the journals, and keeps their candidates. `closings` maps blocks to the headers that mark the replayed
     journals as clean. `damaged` has the slots whose journals must be emptied. `takes_back` is set if a replay
-    has replaced a newer dinode. Without `may_take_back`, such a journal counts as damaged."""
+    has replaced a newer dinode or header of a group. Without `may_take_back`, such a journal counts as damaged."""
 
     def __init__(self, device: Device, superblock: Superblock, *, may_take_back: bool) -> None:
         self._may_take_back: Final = may_take_back
@@ -102,17 +102,19 @@ class Journals:
     async def _refuse_outdated(self, slot: int, state: JournalState) -> None:
         """Raises JournalDamaged if the newest commits are lost, so that an earlier one looks like the head. Blocks in
         the filesystem are then newer than their images in the journal. A crash can explain a lead of one commit,
-        because a mount writes at most one commit in place before it is durable. Only dinodes count, because the
-        generation of another block may be that of its earlier use by the same owner."""
+        because a mount writes at most one commit in place before it is durable. Only dinodes and headers of groups
+        count, because the generation of another block may be that of its earlier use by the same owner. A header has no
+        formal number, so only its fsid tells it from that of a former filesystem."""
         if state.next_sequence >= 1 << 63:
             raise JournalDamaged(f"journal {slot}: its head has an impossible sequence")
-        numbers = sorted(number for number, image in state.images.items() if kind_of(image) == fmt.DINODE)
+        numbers = sorted(number for number, image in state.images.items() if kind_of(image) in (fmt.DINODE, fmt.RGRP))
         for number, block in zip(numbers, await self._device.read_blocks(numbers), strict=True):
             placed, image = bytes(block), state.images[number]
             is_same = placed[:8] == image[:8] and number_of(placed) == number and owner_of(placed) == owner_of(image)
-            is_ours = fmt.verified(placed) and fmt.fsid_of(placed) in (0, self._superblock.fsid)
+            fsid, is_dinode = fmt.fsid_of(placed), kind_of(image) == fmt.DINODE
+            is_ours = fmt.verified(placed) and (fsid == self._superblock.fsid or (is_dinode and not fsid))
             if is_same and is_ours and (lead := generation_of(placed) - generation_of(image)) > 0:
-                if lead > 1 or not self._may_take_back:
+                if (is_dinode and lead > 1) or not self._may_take_back:
                     raise JournalDamaged(f"journal {slot}: its newest commits are lost")
                 self.takes_back = True
 

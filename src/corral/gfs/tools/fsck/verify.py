@@ -108,7 +108,7 @@ class Repair:
         raise Unrepairable("the check of the repaired filesystem has found errors; report this with `corral gfs dump`")
 
     async def _first_replay(self) -> Journals:
-        """A replay that takes a dinode back follows a crash (GFS-84), or the journal has lost its end. Only a crash
+        """A replay that takes a block back follows a crash (GFS-84), or the journal has lost its end. Only a crash
         gives a sound filesystem. Otherwise the newer blocks stay."""
         count = self.findings.count
         journals = await self._replay(self.replayed, "")
