@@ -317,6 +317,19 @@ def test_a_superblock_is_rebuilt_from_the_groups(lost: int) -> None:
     assert lost > 17 or new.marked(fmt.LABELED) == old
 
 
+@pytest.mark.parametrize("bitmaps", [1, 4])
+def test_the_header_of_the_short_last_group_is_enough_to_rebuild_a_superblock(bitmaps: int) -> None:
+    m = Mounted(4096, bitmaps=bitmaps)
+    m.write("file", b"content" * 1000)
+    old, headers = m.volume.superblock, [each.number for each in m.volume.rgrps]
+    m.run(m.fs.destroy())
+    for number in (fmt.SUPERBLOCK_AT, old.copy_1, old.copy_2, *headers[:-1]):
+        m.ruin(number)
+    assert repair(m, choice=Choice(table="c:n")).repaired
+    assert files_in(m) == {b"content" * 1000}
+    assert m.volume.superblock.marked(fmt.LABELED) == old
+
+
 def test_the_operator_chooses_between_the_superblocks_of_two_filesystems() -> None:
     m = Mounted(4096)
     m.run(m.fs.destroy())

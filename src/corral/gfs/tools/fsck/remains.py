@@ -114,13 +114,30 @@ class Remains:
 
     def _shape(self) -> tuple[int, int] | None:
         """Returns the numbers of bitmaps and of data blocks in a full resource group of mkfs. Only the headers whose
-        place fits their index count."""
+        place fits their index count. Without a full group, the place of the last one decides."""
         shapes = Counter(
             (first - number, blocks)
             for (number, first, blocks), (index, _) in self._groups.items()
             if number == SUPERBLOCK_AT + 1 + index * (first - number + blocks) and first > number and blocks >= 4
         )
-        return shapes.most_common(1)[0][0] if shapes else None
+        if shapes:
+            return shapes.most_common(1)[0][0]
+        possible = {shape for entry, (index, _) in self._groups.items() for shape in self._shapes_before(entry, index)}
+        return possible.pop() if len(possible) == 1 else None
+
+    def _shapes_before(self, entry: Entry, index: int) -> Iterator[tuple[int, int]]:
+        """Yields the shapes with which mkfs makes this short last group, and puts the master directory where a
+        system file is found. A group that a grow can have made shows nothing."""
+        header, first, blocks = entry
+        if not index or entry in GrownArea(header, first + blocks, large=first > header + 1):
+            return
+        for bitmaps in range(1, fmt.RGRP_BITMAPS_MAX + 1):
+            size, end = (header - SUPERBLOCK_AT - 1) // index - bitmaps, first + blocks + 1
+            is_possible = 4 * fmt.CLUSTER <= size <= bitmaps * fmt.RGRP_BLOCKS_MAX and not size % 4
+            if is_possible and mkfs.NewGroups(end, size, bitmaps).entry(index) == entry:
+                plan = mkfs.planned(_geometry(end, end, bitmaps, size), 1, mkfs.JOURNAL_LEAST)
+                if plan is not None and plan.master in self._tops:
+                    yield bitmaps, size
 
     @property
     def are_enough(self) -> bool:
