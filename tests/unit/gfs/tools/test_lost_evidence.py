@@ -90,3 +90,15 @@ def test_a_newer_header_shows_that_a_journal_has_lost_its_end() -> None:
     lost = [m.volume.system[name][1] for name in (b"statfs", b"statfs_change0", b"inum_range0")]
     m.run(m.fs.destroy())
     assert repaired(m, journal | dict.fromkeys(lost, fmt.ZERO_BLOCK)).get("/file") == CONTENT
+
+
+def test_a_name_in_a_found_directory_contradicts_a_bitmap_if_the_totals_are_lost() -> None:
+    m = Mounted(4096)
+    m.mkdir("d")
+    m.remount()
+    old, directory = saved(m, *(each.number for each in m.volume.rgrps)), number_of(m, "d")
+    m.write("d/file", b"small")
+    m.run(m.fs.destroy())
+    for number in (m.volume.root, m.volume.system[b"statfs"][1], *old):
+        m.ruin(number)
+    assert repaired(m, old).get(f"/lost+found/#{directory}/file") == b"small"

@@ -186,8 +186,11 @@ class Groups:
         return [index for index, own in self._generations.items() if logged.get(self._entries[index][0], 0) > own]
 
     async def contradicted(self) -> list[int]:
-        """Returns the trusted groups in which a file has a block that is recorded as free."""
-        return [index for index in self.differing() if index not in self.doubted and await self.unrecorded(index)]
+        """Returns the trusted groups in which a file has a block that is recorded as free. If the totals are lost, a
+        name in a found directory is enough to show such a file."""
+        named = self._survey.refused - self.doubted if self.counted is None else set()
+        claimed = {index for index in self.differing() if index not in self.doubted and await self.unrecorded(index)}
+        return sorted(named | claimed)
 
     def _fit_totals(self) -> bool:
         """Returns whether errors in the `doubted` groups alone can explain why the bitmaps differ from the totals."""

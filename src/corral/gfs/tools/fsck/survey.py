@@ -78,6 +78,7 @@ class Survey:
         self.members: Final[dict[int, Member]] = {}
         self.charges: Final[dict[tuple[int, int, int, int], list[int]]] = {}  # See `count`.
         self.missing: Final[list[Missing]] = []
+        self.refused: Final[set[int]] = set()  # In these groups, a whole directory names a dinode that is not admitted.
         self.torn: Final[list[Parts]] = []  # These files have lost nodes of their trees.
         self.rebuilt: Final[dict[int, str]] = {}  # Each dinode that fsck has made has the text of its finding.
         self.is_suspect = False  # Something is lost or outdated, so there may be more to find.

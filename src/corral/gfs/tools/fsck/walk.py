@@ -171,6 +171,8 @@ class Walk:
             if inode.mode >> 12 != entry.type and inode.btime_ns < survey.superblock.created_ns:
                 raise BlockDamaged(number, "is a block of an earlier filesystem")
             if parent.may_enter is not None and not (parent.may_enter(number) if is_new else self._lacks_name(number)):
+                if is_new and inode.nlink and parent.number not in self.assembled:
+                    survey.refused.add(survey.claims.index_of(number))
                 await self.remove(parent.number, entry, "")
                 return False
             if inode.is_directory and (not is_new or (inode.parent, inode.parent_formal) != parent[:2]):
