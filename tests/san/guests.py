@@ -206,7 +206,7 @@ def upgraded(stage: Stage) -> None:
     stage.recover()
     before = running_on(stage)
     assert "2 nodes upgraded" in stage.corral.operate("upgrade")
-    stage.expect_words(1, "health", "corral-guests has an earlier version")
+    stage.expect_words(1, "health", "corral-guests has .* which kills guests")
     rig.run(1, f"systemctl try-restart {UNIT}", 120)
     stage.expect_words(1, "health", r"^HEALTH_WARNING: NOT_CHECKED \(node 2\)$")
     assert running_on(stage) == before

@@ -3,6 +3,7 @@
 from collections.abc import Iterator, Sequence
 from typing import Any, Final, Literal
 
+from corral.base.capabilities import Capability
 from corral.base.ids import NodeId
 from corral.base.text import quoted, shell_word
 from corral.guests.records import (
@@ -27,7 +28,7 @@ NAMED_MAX: Final = 5
 DOWN: Final = ("waiting", "failed", "paused")
 PAGE: Final = "docs/workloads/high-availability.md"
 LOG: Final = "journalctl -e -u 'corral-guests@*'"
-EARLIER: Final = "its service corral-guests has an earlier version, which also kills guests in a long outage"
+EARLIER: Final = f"its service corral-guests has {Capability.GUEST_RULES.lacking}, which kills guests in a long outage"
 
 
 def guests_in(snapshot: Snapshot) -> Overview:
