@@ -68,6 +68,8 @@ COMPILED = (
     "corral/fuse/coherence/applied.py",
     "corral/fuse/device.py",
     "corral/fuse/direct/loop.py",
+    "corral/fuse/direct/table.py",
+    "corral/fuse/direct/upkeep.py",
     "corral/fuse/heldreplies.py",
     "corral/fuse/intake.py",
     "corral/fuse/restart/ledger.py",
@@ -193,9 +195,13 @@ COMPILED = (
     "corral/wire/codec.py",
 )
 
-# This is the only module in C. It has the system calls of the direct loop, and fuse/direct/transfers.py is its Python
-# form. It is optional, because it also needs the headers of Linux 4.14 or newer.
-TRANSFERS = Extension("corral.fuse.direct._transfers", ["src/corral/fuse/direct/_transfers.c"], optional=True)
+# These are the only modules in C: the system calls of the direct loop, and the direct threads. A mount works without
+# them. They are optional, because they also need the headers of Linux 4.14 or newer.
+DIRECT = "src/corral/fuse/direct"
+IN_C = [
+    Extension(f"corral.fuse.direct.{name}", [f"{DIRECT}/{name}.c"], optional=True)
+    for name in ("_transfers", "_threads")
+]
 
 # mypyc checks types before it compiles. The compiled modules import msgspec alone; no other library is needed for that.
 COMPILER = ["mypy>=1.11", "msgspec>=0.18.6"]
@@ -215,10 +221,10 @@ def get_requires_for_build_wheel(config_settings: Any = None) -> list[str]:
 def extensions(arguments: list[str]) -> list[Extension]:
     """Returns the modules that `setup.py` compiles for these arguments."""
     if "editable_wheel" in arguments:
-        for earlier in Path(TRANSFERS.sources[0]).parent.glob("_transfers.*.so"):
+        for earlier in Path(DIRECT).glob("_*.so"):
             earlier.unlink()  # It would stay in use if this build made none.
-        return [TRANSFERS] if may_compile() else []
-    return [*compiled("src"), TRANSFERS] if "bdist_wheel" in arguments and may_compile() else []
+        return IN_C if may_compile() else []
+    return [*compiled("src"), *IN_C] if "bdist_wheel" in arguments and may_compile() else []
 
 
 class BuildModules(build_py):

@@ -167,6 +167,7 @@ nav:
           - Record locks: docs/internals/design/record-locks.md
           - The kernel's side of a mount: docs/internals/design/fuse.md
           - The direct path: docs/internals/design/direct.md
+          - The direct threads: docs/internals/design/direct-threads.md
           - Clones: docs/internals/design/clones.md
           - The identity of a disk: docs/internals/design/disk.md
           - A silent disk: docs/internals/design/disk-health.md

@@ -54,7 +54,8 @@ def main() -> None:
         raise SystemExit("the engines cannot be compiled here: see the line above")
     with tempfile.TemporaryDirectory(prefix="corral-compiled-") as directory:
         environment = os.environ | {"PYTHONPATH": str(build(Path(directory)))}
-        said = "import corral.fuse.direct._transfers; print(corral.compiled(), corral.__file__)"
+        said = "import corral.fuse.direct._transfers, corral.fuse.direct._threads; "
+        said += "print(corral.compiled(), corral.__file__)"
         found = subprocess.check_output([sys.executable, "-c", said], env=environment, text=True).strip()
         if found != f"True {directory}/site/corral/__init__.py":
             raise SystemExit(f"that is not the compiled wheel: {found}")

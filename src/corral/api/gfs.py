@@ -302,7 +302,8 @@ class FileUse(msgspec.Struct, gc=False):
     disk. `waiting`: requests that wait now. `path` begins with / if it is whole; empty: not known.
 
     `latencies` is the histogram (base/latency.py) of its `reads` and `writes`, and `latency_ns` their sum. An image is
-    a file that is open with O_DIRECT. `guest` is the name of the guest or the program that has it open."""
+    a file that is open with O_DIRECT. `guest` is the name of the guest or the program that has it open. The
+    direct threads have served `threaded` of the reads and writes; a mount that does not count them has None."""
 
     file: int
     count: int
@@ -318,6 +319,7 @@ class FileUse(msgspec.Struct, gc=False):
     latency_ns: int = 0
     is_image: bool = False
     guest: str = ""
+    threaded: int | None = None
 
 
 RENAME_NOREPLACE: Final = 1

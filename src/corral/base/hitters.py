@@ -41,6 +41,7 @@ class Transfers:
         self.read_bytes = 0
         self.writes = 0
         self.write_bytes = 0
+        self.threaded = 0  # The direct threads have served so many of them.
         self.latencies: Final = Latencies()
 
 
@@ -108,6 +109,14 @@ class HeavyHitters(Generic[Key]):
             transfers.reads += 1
             transfers.read_bytes += size
         transfers.latencies.add(took_ns)
+
+    def add(self, now: Instant, key: Key, count: int) -> Transfers:
+        """Counts uses of a file that the caller has counted exactly. The caller adds to the result."""
+        hitter = self._hitters.get(key) or self._enter(now, key)
+        hitter.count += count
+        hitter.rank += count
+        transfers = hitter.transfers = hitter.transfers or Transfers()
+        return transfers
 
     def take(self, now: Instant, key: Key) -> None:
         """Count a use of `key`, and those since the last call."""

@@ -6,12 +6,14 @@ of counts. It only grows, and the difference of two lists describes the time bet
 
 from collections.abc import Sequence
 from itertools import zip_longest
-from typing import Final, final
+from typing import Final, TypeAlias, final
 
 from corral.base.time import Nanoseconds
 
 UNIT_BITS: Final = 10  # The unit is 1024 ns.
 BUCKETS: Final = 104  # The last one has everything above two minutes.
+
+Histogram: TypeAlias = tuple[list[tuple[int, int]], Nanoseconds]  # These are buckets with their counts, and the sum.
 
 
 @final
@@ -28,6 +30,11 @@ class Latencies:
             bucket += 4
         self._counts[max(0, min(bucket + units, BUCKETS - 1))] += 1
         self.total_ns += duration_ns
+
+    def add_all(self, histogram: Histogram) -> None:
+        for bucket, count in histogram[0]:
+            self._counts[bucket] += count
+        self.total_ns += histogram[1]
 
     def counts(self) -> list[int]:
         """Returns the counts up to the last one that is not 0."""

@@ -10,6 +10,7 @@ from typing import Final, final
 from corral.base.time import SECOND
 from corral.fuse.coherence.notify import KernelNotifier
 from corral.fuse.control import write_control
+from corral.fuse.direct.table import Threads
 from corral.fuse.negotiation import FuseLimits
 from corral.fuse.statistics import Counts
 from corral.fuse.window import STALLED_NS, TransferWindow
@@ -31,7 +32,9 @@ class Intake:
         self.is_reading = self.is_paused = False
         self.has_left = False  # Another process has the connection.
         self._loop: Final = loop
-        self._fd: Final = fd
+        self._connection: Final = fd
+        self._fd = fd  # This is readable when the session can get a request.
+        self._threads: Threads | None = None  # These read the connection in place of the session.
         self._readable: Final = readable
         self._notifier: Final = notifier
         self._counts: Final = counts
@@ -49,6 +52,12 @@ class Intake:
         if self.is_reading:
             self.is_reading = False
             self._loop.remove_reader(self._fd)
+
+    def read_from(self, threads: Threads | None, queue_fd: int) -> None:
+        former, self._fd, self._threads = self._fd, self._connection if threads is None else queue_fd, threads
+        if self.is_reading and not self.is_paused:
+            self._loop.remove_reader(former)
+            self._loop.add_reader(self._fd, self._readable)
 
     def close(self) -> None:
         control, self._max_background = self._max_background, None
@@ -78,9 +87,10 @@ class Intake:
     async def all_received(self) -> None:
         """Waits until the kernel's queue is empty, or as many requests have arrived as the queue can hold. The kernel
         keeps their order, so even on a busy mount the requests from before the call have arrived by then. The wait
-        lasts at most RECEIVED_S, and the window has no bound during it."""
+        lasts at most RECEIVED_S, and the window has no bound during it. The queue of the direct threads counts as the
+        end of the kernel's."""
         queue = select.poll()
-        queue.register(self._fd, select.POLLIN)
+        queue.register(self._connection, select.POLLIN)
         held_back = self.window.may_hold_back
         self.window.lift()
         try:
@@ -90,8 +100,13 @@ class Intake:
                 await asyncio.wait([nudged], timeout=STALLED_NS / SECOND)
             end = time.monotonic() + RECEIVED_S
             enough = self._counts.received() + self._queue_max
-            while self.is_reading and queue.poll(0) and time.monotonic() < end:
-                if not held_back and self._counts.received() >= enough:
+            threads = self._threads
+            enough_passed = 0 if threads is None else threads.progress()[0] + self._queue_max
+            while self.is_reading and time.monotonic() < end:
+                is_queued = bool(queue.poll(0))  # This comes first, because requests move on to the threads.
+                begun, passed = (0, 0) if self._threads is None else self._threads.progress()
+                has_enough = self._counts.received() >= enough or 0 < enough_passed <= passed
+                if (not is_queued and begun == passed) or (has_enough and not held_back):
                     break
                 await asyncio.sleep(0)
         finally:

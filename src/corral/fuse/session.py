@@ -38,13 +38,15 @@ from typing import Any, Final
 from corral.api.gfs import O_DIRECT, ROOT, Filesystem
 from corral.base.coroutines import resume
 from corral.base.errors import ClusterError
-from corral.base.hitters import HeavyHitters
+from corral.base.hitters import HeavyHitters, Transfers
 from corral.base.time import MILLISECOND
 from corral.fuse import device as dev
 from corral.fuse import protocol as p
 from corral.fuse import replies
 from corral.fuse.coherence.notify import KernelNotifier
 from corral.fuse.direct.loop import SMALL, DirectLoop
+from corral.fuse.direct.table import Threads
+from corral.fuse.direct.upkeep import Upkeep
 from corral.fuse.errors import Withdrawn
 from corral.fuse.heldreplies import HeldReplies, HeldReply
 from corral.fuse.intake import Intake
@@ -125,6 +127,7 @@ class Session:
         self._signalled.is_frozen = self.requests.is_frozen
         self.root_stats: Final = RootStats(loop, self._is_unanswered, self._answer_instead)
         self._direct: DirectLoop | None = None
+        self._upkeep: Upkeep | None = None
         self._background: set[asyncio.Task[None]] = set()
         self._ending: asyncio.Task[None] | None = None
 
@@ -163,6 +166,17 @@ class Session:
         """Connects the direct loop, which the session closes."""
         self._direct = self.counts.direct = direct
         direct.lost = self.ledger.lost.at
+        self._upkeep = Upkeep(self._loop, direct, self._window)
+
+    def read_from(self, threads: Threads | None, queue_fd: int) -> None:
+        self.intake.read_from(threads, queue_fd)
+
+    def stop_reading(self) -> None:
+        """Leaves all further requests in the kernel. Those that the direct threads have read are served."""
+        self.intake.stop()
+        if self._direct is not None:
+            self._direct.stop_threads()
+            self._direct.serve_queued()
 
     @property
     def hitters(self) -> HeavyHitters[int]:
@@ -170,6 +184,9 @@ class Session:
 
     def sample_use(self, file: int) -> None:
         self.counts.hitters.take(time.monotonic_ns(), file)
+
+    def count_uses(self, file: int, count: int) -> Transfers:
+        return self.counts.hitters.add(time.monotonic_ns(), file, count)
 
     def may_reply(self) -> bool:
         held = self._held
@@ -233,6 +250,8 @@ class Session:
         direct = self._direct
         try:
             if direct is not None and self.is_serving and direct.is_wanted:
+                if self._upkeep is not None and not self._upkeep.is_running:
+                    self._upkeep.run()
                 received = direct.receive(may_linger and not self._window.transfers)
             else:
                 received = self.device.receive()
@@ -581,6 +600,8 @@ class Session:
             return
         self.is_serving = False
         self._failure = failure
+        if self._direct is not None:
+            self._direct.stop_threads()
         if failure is not None and self.leaves(str(failure) or repr(failure)):
             self.intake.has_left = True
             self.intake.stop()
@@ -594,6 +615,8 @@ class Session:
             for unique in self._held.close():
                 self._signalled.remove(unique)
                 self.refuse(unique)
+        if self._direct is not None:
+            self._direct.serve_queued()
         self._ending = self._loop.create_task(self._close())
 
     def refuse(self, unique: int) -> None:

@@ -28,7 +28,8 @@ class FuseStatistics(NamedTuple):
     minor: int
     read_bytes: int  # bytes that programs have read, except from the kernel's cache
     write_bytes: int
-    direct: int = 0  # reads and writes that the direct loop has served
+    direct: int = 0  # reads and writes that the direct loop or the direct threads have served
+    threaded: int = 0  # the part of `direct` that the threads have served
 
 
 @final
@@ -72,11 +73,14 @@ class Counts:
         return now
 
     def received(self) -> int:
-        return sum(self.requests) + (0 if self.direct is None else self.direct.reads + self.direct.writes)
+        """Returns the number of requests that have reached Python."""
+        direct = self.direct
+        return sum(self.requests) + (0 if direct is None else direct.reads + direct.writes - direct.by_threads)
 
     def statistics(self, operations: FuseOperations, waiting: int, held: int, sent: int, minor: int) -> FuseStatistics:
         counts, direct = list(self.requests), self.direct
         if direct is not None:
+            direct.count_threads()
             counts[p.READ] += direct.reads
             counts[p.WRITE] += direct.writes
             counts[p.FSYNC] += direct.flushes
@@ -99,10 +103,13 @@ class Counts:
             read_bytes=self._read_bytes + (0 if direct is None else direct.read_bytes),
             write_bytes=self._write_bytes + (0 if direct is None else direct.write_bytes),
             direct=0 if direct is None else direct.reads + direct.writes,
+            threaded=0 if direct is None else direct.by_threads,
         )
 
     def file_uses(self, limit: int) -> list[FileUse]:
         """Returns the most used files first, without their paths."""
+        if self.direct is not None:
+            self.direct.count_threads()
         now = time.monotonic_ns()
         return [_use_of(hitter, now) for hitter in self.hitters.top(now, limit)]
 
@@ -121,4 +128,5 @@ def _use_of(hitter: Hitter[int], now: int) -> FileUse:
         writes=transfers.writes,
         latencies=transfers.latencies.counts(),
         latency_ns=transfers.latencies.total_ns,
+        threaded=transfers.threaded,
     )

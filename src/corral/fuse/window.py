@@ -8,12 +8,15 @@ The kernel has one queue for all requests, and a request that was read cannot be
     Each thread can have one more request. If the data of all waiting writes exceeds PAYLOAD_MAX, the session reads no
         requests until some have ended. This is the only bound where the kernel's control file cannot be reached.
 
+Guests need more requests in flight to keep a LUN busy. So the direct path sets a *depth* below which `max_background`
+does not fall. The bound of the data rises with it, because background requests alone must never stop the reading.
+
 Requests that wait for another node can fill both, while that node waits for a notification here, and the notification
 for a request that the kernel holds back. So while a notification is stalled, the stalled requests no longer count. Nor
 do the first FROZEN_MAX bytes of writes that wait for a thaw (session.py), because reads and the thaw must pass them.
 
 Invariant FUSE-10: unless a notification is stalled or the filesystem is frozen, the data of the waiting writes exceeds
-PAYLOAD_MAX by one request at most.
+its bound by one request at most. That is PAYLOAD_MAX, or WINDOW and one full request for each place of the depth.
 """
 
 from collections.abc import Callable
@@ -53,11 +56,13 @@ class TransferWindow:
         self._background = limits.max_background  # `max_background` as the kernel has it
         self._cost = 0
         self._lifted = 0
+        self.depth = 0
+        self._payload_max = PAYLOAD_MAX
 
     @property
     def is_full(self) -> bool:
         """True if no request may be read."""
-        return self.payload > PAYLOAD_MAX and not self._lifted
+        return self.payload > self._payload_max and not self._lifted
 
     @property
     def may_hold_back(self) -> bool:
@@ -93,8 +98,11 @@ class TransferWindow:
 
     def adjust(self) -> None:
         most = self._limits.max_background
+        bound = max(PAYLOAD_MAX, WINDOW + self.depth * self._limits.max_write)
+        if bound > self._payload_max or self.payload <= WINDOW:  # The writes of a former depth may still wait.
+            self._payload_max = bound
         wanted = len(self.transfers) + (WINDOW - self._cost) // self._limits.max_write
-        wanted = most if self._lifted else min(most, max(BACKGROUND_MIN, wanted))
+        wanted = most if self._lifted else min(most, max(BACKGROUND_MIN, wanted, self.depth))
         if abs(wanted - self._background) >= STEP:
             self._background = wanted
             self._set_background(wanted)

@@ -85,6 +85,7 @@ async def begin(filesystem: GfsFilesystem, ownership: Ownership | None = None) -
     if ownership is not None:
         # The scan has read the journal before the record is read, so a journal of another cluster cannot pass.
         filesystem.recovery.permit = ownership.verify
+        filesystem.volume.grants.owned_until = ownership.valid_until
         ownership.ended = filesystem.withdraw
     try:
         await _begin(filesystem)

@@ -531,6 +531,8 @@ class Volume:
         inode.transaction = journal.running.number
         if not times_only:
             inode.metadata_transaction = inode.transaction
+            if inode.grant is not None and inode.grant.flush_suffices:
+                inode.grant.require_commit()
             if inode.quota_epoch and inode.quota_blocks != inode.blocks:
                 self.uncharged(inode)
         if inode.reported_in != inode.transaction and not (times_only and (inode.data is None or inode.data.is_clean)):

@@ -119,6 +119,10 @@ class PageReader:
         word: int = self._words[self._line]
         return word if word & MARK == self._mark else 0
 
+    def lease_word(self) -> tuple[memoryview, int]:
+        """Returns the word of the lease and the mark that it must have, for a reader in C. `end` does not affect it."""
+        return self._words[self._line : self._line + 1], self._mark & MARK
+
     def end(self) -> None:
         """Ends the owner's right to act: from now on the owner may not act, no matter what the line has. This reader no
         longer keeps the mapping."""

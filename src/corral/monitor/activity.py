@@ -43,7 +43,8 @@ class BusyLock(msgspec.Struct):
 
 class BusyFile(msgspec.Struct):
     """A file or directory of one mount. `read` and `written` are bytes per second, and `reads` and `writes` requests.
-    `latency` is the median of their seconds, or None if there were none. An image has the name of its `guest`."""
+    `latency` is the median of their seconds, or None if there were none. An image has the name of its `guest`.
+    `threaded` is the share of the requests that the direct threads have served, or None if that is not known."""
 
     space: str
     name: str
@@ -60,6 +61,7 @@ class BusyFile(msgspec.Struct):
     latency_p99: float | None = None
     is_image: bool = False
     guest: str = ""
+    threaded: float | None = None
 
 
 class ShownWait(msgspec.Struct):
@@ -274,11 +276,17 @@ def _files(before: Sample, after: Sample, seconds: float, names: SampleNames) ->
         space, node, _, number = place
         earlier = before.files.get(place)
         requests, waited, read, written, reads, writes = _rates(earlier, use, seconds)
-        latencies = since(earlier.latencies if earlier is not None and _continues(earlier, use) else (), use.latencies)
+        if earlier is None or not _continues(earlier, use):
+            earlier = FileUse(number, 0, 0, 0, 0, 0, 0)
+        latencies, transfers = since(earlier.latencies, use.latencies), use.reads + use.writes
+        transfers -= earlier.reads + earlier.writes
+        threaded = (
+            None if use.threaded is None or not transfers else (use.threaded - (earlier.threaded or 0)) / transfers
+        )
         yield BusyFile(
             space, use.path or names.file(space, number), after.snapshot.name_of(node), number, requests, read, written,
             use.waiting, waited, reads, writes, percentile(latencies, 50), percentile(latencies, 99), use.is_image,
-            use.guest,
+            use.guest, threaded,
         )  # fmt: skip
 
 

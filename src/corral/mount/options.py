@@ -33,6 +33,8 @@ SWITCHES: Final = {
     "async": ("sync", False),
     "idlecommit": ("idle_commit", True),
     "noidlecommit": ("idle_commit", False),
+    "directthreads": ("direct_threads", True),
+    "nodirectthreads": ("direct_threads", False),
     "relatime": ("relatime", True),
     "norelatime": ("relatime", False),
     "noatime": ("relatime", False),
@@ -78,6 +80,7 @@ class MountOptions(NamedTuple):
     sync: bool = False  # every change is durable when its call returns
     idle_commit: bool = True  # changes become durable as soon as they pause or are finished
     context: str = ""  # SELinux gives all files this label. It is between double quotes, because it may have commas.
+    direct_threads: bool = True  # threads in C serve most requests with O_DIRECT
 
     def __str__(self) -> str:
         """The text from which `parse` reads the same options."""

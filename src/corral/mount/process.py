@@ -24,7 +24,7 @@ from corral.base.text import encodable, excerpt, printable
 from corral.fuse.coherence.notify import KernelNotifier
 from corral.fuse.coherence.probe import Barriers, probe
 from corral.fuse.direct.loop import DirectLoop
-from corral.fuse.direct.pump import RealPump, fastest_calls
+from corral.fuse.direct.pump import RealPump, ThreadSetup, compiled_threads, fastest_calls
 from corral.fuse.kernelusers import dead_loops, kernel_users
 from corral.fuse.mount import Mount, mount
 from corral.fuse.mounting import Options, abort_and_detach
@@ -222,7 +222,7 @@ async def _serve(
             session.serve_freezes(native.freezer, native.filesystem.volume.changes.keeps_waiting)
         direct = None
         if disk is not None and (participant is None or participant.identity.waits_for_writes):  # WORLD-11
-            direct = _serve_directly(world, session, native, disk)
+            direct = _serve_directly(world, session, native, disk, cluster, options)
         take_name(mounted.entry.device)
         session.unmounted.add_done_callback(lambda _: take_name(NO_CONNECTION))
         hand_over = None
@@ -317,10 +317,20 @@ def _guard(
     return guard
 
 
-def _serve_directly(world: RealWorld, session: Session, native: AnyMount, disk: RealDisk) -> DirectLoop:
+def _serve_directly(
+    world: RealWorld,
+    session: Session,
+    native: AnyMount,
+    disk: RealDisk,
+    cluster: InCluster | None,
+    options: MountOptions,
+) -> DirectLoop:
     assert native.filesystem is not None
     volume, watch = native.filesystem.volume, native.watch if isinstance(native, NativeMount) else None
-    pump = RealPump(session.device, disk, world.polling, fastest_calls())
+    threads = compiled_threads() if options.direct_threads else None
+    lease = None if cluster is None else cluster.participant.lease_word
+    setup = None if threads is None else ThreadSetup(threads, session.ledger, lease)
+    pump = RealPump(session.device, disk, world.polling, fastest_calls(), setup)
     direct = DirectLoop(world, volume.grants, native.filesystem.direct, volume.device, disk, watch, pump, session)
     if watch is not None:
         watch.bypass = direct

@@ -114,6 +114,7 @@ class Successor:
         ledger.load()
         if state is None:
             remember_loops(ledger, self.mount.connection)
+        ledger.requests.clear()  # All others are answered, and the guardian still has the backlog.
         for _, opcode, unique, *_ in map(head_of, self._backlog):
             if opcode != p.INTERRUPT:
                 ledger.requests.add(unique)

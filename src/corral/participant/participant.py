@@ -226,6 +226,9 @@ class Participant:
         if hasattr(self, "_registration"):
             self._registration.release()
 
+    def lease_word(self) -> tuple[memoryview, int]:
+        return self._page.lease_word()
+
     def end_lease(self) -> None:
         """Ends the lease: this process may not act any more, and no longer maps the shared page."""
         if hasattr(self, "_page"):

@@ -10,17 +10,19 @@ from contextlib import contextmanager
 
 import pytest
 
+from corral.fuse.direct.upkeep import DEPTH_MIN
 from corral.fuse.mounttable import mounted_at
 from corral.fuse.window import WINDOW
 from corral.mount import servers
 from corral.real.disk import aio
 from tests.integration.fuse_support import needs_fuse
+from tests.integration.guests import read_direct
 from tests.support.real.stories import Mounted, calm_cluster
 
 pytestmark = [*needs_fuse, pytest.mark.root]
 
 MIB = 1 << 20
-DEPTH = 300
+DEPTH = 400
 libc = ctypes.CDLL(None, use_errno=True)
 
 
@@ -61,10 +63,15 @@ def stopped(pid: int) -> Iterator[None]:
         os.kill(pid, signal.SIGCONT)
 
 
-def test_a_deep_queue_waits_in_the_kernel_and_other_requests_pass_it(mounted: Mounted) -> None:
-    """The writes wait for the mount of node 2, which has the file and is stopped."""
+@pytest.mark.parametrize("has_guest", [False, True])
+def test_a_deep_queue_waits_in_the_kernel_and_other_requests_pass_it(mounted: Mounted, has_guest: bool) -> None:
+    """The writes wait for the mount of node 2, which has the file and is stopped. A guest makes the queue deeper."""
     one, two = mounted.mount(1), mounted.mount(2)
-    (one / "own").mkdir()
+    (one / "own").mkdir(exist_ok=True)
+    (one / "own/disk").write_bytes(bytes(MIB))
+    disk = os.open(one / "own/disk", os.O_RDONLY | os.O_DIRECT * has_guest)
+    for _ in range(3):
+        read_direct(disk, 0, MIB)
     note = os.open(one / "own/note", os.O_WRONLY | os.O_CREAT)
     (one / "image").write_bytes(bytes(MIB))
     image = os.open(one / "image", os.O_WRONLY | os.O_DIRECT)
@@ -82,5 +89,6 @@ def test_a_deep_queue_waits_in_the_kernel_and_other_requests_pass_it(mounted: Mo
     flood.join()
     os.close(image)
     os.close(note)
-    assert submitted <= WINDOW // MIB + 8
+    os.close(disk)
+    assert submitted <= (DEPTH_MIN if has_guest else WINDOW // MIB) + 8
     assert flood.results == [MIB] * DEPTH

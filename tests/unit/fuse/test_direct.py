@@ -182,7 +182,7 @@ def test_other_requests_reach_the_session_unchanged_and_in_order(tmp_path, calls
                 rig.send(3, 100, BLOCK, data),
                 rig.send(4, 0, BLOCK, data, kind=p.WRITE_CACHE),
                 rig.send(5, 0, BLOCK, data, flags=os.O_APPEND),
-                rig.send(6, 0, BLOCK, data, flags=os.O_DSYNC),
+                rig.send(6, 0, BLOCK, data, flags=os.O_SYNC),
                 rig.send(7, 0, 2 * BLOCK, data),
                 rig.send(8, 0, BLOCKS * BLOCK),
             ]
@@ -309,7 +309,7 @@ def test_only_an_fdatasync_without_changed_metadata_is_a_flush_of_the_loop(tmp_p
             rig.is_committed = False
             others.append(rig.sync(4, p.FSYNC_DATA_ONLY))
             rig.receive()
-            assert (list(rig.replies()), rig.served, rig.loop.durable) == ([1, 2], others, 1)
+            assert (list(rig.replies()), rig.served, rig.loop.count_writes()) == ([1, 2], others, (1, 1))
 
     asyncio.run(body())
 

@@ -119,8 +119,8 @@ def test_the_c_form_refuses_arguments_that_lead_outside_its_memory(calls_in_c):
     for wrong, slots in ((memory, 0), (memory, 5), (memory, 1 << 40), (memory[1:], 1), (memory[:PAGE], 1)):
         with pytest.raises(ValueError, match="whole pages"):
             calls_in_c(wrong, slots, -1, -1, -1, stamps())
-    with pytest.raises(ValueError, match="stamp"):
-        calls_in_c(memory, SLOTS, -1, -1, -1, stamps()[1:])
+    with pytest.raises(IndexError, match="no stamp"):
+        calls_in_c(memory, SLOTS, -1, -1, -1, stamps()[1:]).receive(SLOTS - 1)
     with connected(calls_in_c) as (transfers, _, _):
         for index in (-1, SLOTS):
             with pytest.raises(IndexError):

@@ -5,61 +5,15 @@
  */
 #define PY_SSIZE_T_CLEAN
 #include <Python.h>
-#include <errno.h>
-#include <fcntl.h>
-#include <linux/aio_abi.h>
-#include <linux/fs.h>
-#include <stddef.h>
-#include <stdint.h>
-#include <string.h>
-#include <sys/syscall.h>
-#include <sys/uio.h>
-#include <unistd.h>
 
-#define SLOTS_MAX 1024
-#define STAMP 16 /* This is the same as in ledger.py. */
+#include "kernel.h"
 
-/* These are the opcodes and flags of FUSE, as in protocol.py. */
-enum { READ = 15, WRITE = 16, FSYNC = 20 };
-enum { WRITE_CACHE = 1 << 0, READ_LOCK_OWNER = 1 << 1, FSYNC_DATA_ONLY = 1 << 0 };
-
-/* A request is a fuse_in_header with a fuse_read_in or a fuse_write_in. The data follows it. */
-struct request {
-    uint32_t length, opcode;
-    uint64_t unique, node;
-    uint32_t user, group, pid;
-    uint16_t extensions, padding;
-    uint64_t handle;
-    union {
-        uint64_t offset;
-        uint32_t sync_flags;
-    };
-    uint32_t size, kind;
-    uint64_t lock_owner;
-    uint32_t flags, reserved;
-};
-#define FSYNC_LENGTH offsetof(struct request, size)
-
-/* A reply is a fuse_out_header. That of a write has a fuse_write_out too. */
-struct reply {
-    uint32_t length;
-    int32_t error;
-    uint64_t unique;
-    uint32_t written, padding;
-};
-#define REPLY_HEADER offsetof(struct reply, written)
-
-/* The number of a context is the address of this ring (fs/aio.c). */
-struct ring {
-    unsigned id, count, head, tail, magic, compatible_features, incompatible_features, header_length;
-    struct io_event events[];
-};
-#define RING_MAGIC 0xa10a10a1
+#define SLOTS_MAX 2048
 
 struct slot {
     struct iocb control;
     uint64_t unique;
-    uint32_t opcode, size;
+    uint32_t opcode, size, is_durable;
 };
 
 typedef struct {
@@ -104,16 +58,19 @@ static int append_result(PyObject *results, long long index, long long result)
     return status;
 }
 
-static int is_transfer(const struct request *request, size_t length, size_t room)
+static PyObject *fields_of(Transfers *self, struct slot *slot, Py_ssize_t length)
 {
-    if (length < FSYNC_LENGTH || request->length != length || request->extensions)
-        return 0;
-    if (request->opcode == READ)
-        return length == sizeof *request && request->kind & READ_LOCK_OWNER && request->size <= room;
-    if (request->opcode == WRITE)
-        return length == sizeof *request + request->size && !(request->kind & WRITE_CACHE) &&
-               !(request->flags & (O_APPEND | O_SYNC));
-    return request->opcode == FSYNC && length == FSYNC_LENGTH && request->sync_flags & FSYNC_DATA_ONLY;
+    struct request *request = (struct request *)data_of(self, slot) - 1;
+    size_t room = self->room - self->page;
+
+    if ((size_t)length > sizeof *request + room || !is_transfer(request, length, room))
+        return Py_BuildValue("niiiiO", length, 0, 0, 0, 0, Py_False);
+    slot->unique = request->unique;
+    slot->opcode = request->opcode;
+    slot->size = slot->opcode == FSYNC ? 0 : request->size;
+    slot->is_durable = is_durable(request);
+    unsigned long long handle = request->handle, offset = slot->opcode == FSYNC ? 0 : request->offset;
+    return Py_BuildValue("nIKKIN", length, slot->opcode, handle, offset, slot->size, PyBool_FromLong(slot->is_durable));
 }
 
 static PyObject *receive(Transfers *self, PyObject *index)
@@ -121,29 +78,25 @@ static PyObject *receive(Transfers *self, PyObject *index)
     struct slot *slot = slot_at(self, index);
     if (!slot)
         return NULL;
-    struct request *request = (struct request *)data_of(self, slot) - 1;
-    size_t room = self->room - self->page;
-    struct iovec buffers[] = {
-        {(char *)self->stamps.buf + (slot - self->slots) * STAMP, STAMP},
-        {(char *)request + STAMP, sizeof *request - STAMP + room},
-    };
+    if (slot - self->slots >= self->stamps.len / STAMP)
+        return PyErr_Format(PyExc_IndexError, "this slot has no stamp");
+    char *stamp = (char *)self->stamps.buf + (slot - self->slots) * STAMP;
     ssize_t length;
 
     Py_BEGIN_ALLOW_THREADS
-    length = readv(self->fuse, buffers, 2);
+    length = read_request(self->fuse, stamp, data_of(self, slot), self->room - self->page);
     Py_END_ALLOW_THREADS
-    if (length < 0 && errno != EAGAIN && errno != ENOENT && errno != EINTR)
+    if (length < 0)
         return PyErr_SetFromErrno(PyExc_OSError);
-    if (length <= 0)
-        Py_RETURN_NONE;
-    memcpy(request, buffers[0].iov_base, STAMP);
-    if (!is_transfer(request, length, room))
-        return Py_BuildValue("niiii", length, 0, 0, 0, 0);
-    slot->unique = request->unique;
-    slot->opcode = request->opcode;
-    slot->size = slot->opcode == FSYNC ? 0 : request->size;
-    unsigned long long handle = request->handle, offset = slot->opcode == FSYNC ? 0 : request->offset;
-    return Py_BuildValue("nIKKI", length, slot->opcode, handle, offset, slot->size);
+    return length ? fields_of(self, slot, length) : Py_NewRef(Py_None);
+}
+
+static PyObject *examine(Transfers *self, PyObject *const *arguments, Py_ssize_t count)
+{
+    struct slot *slot = has_two(count) ? slot_at(self, arguments[0]) : NULL;
+    Py_ssize_t length = slot ? PyLong_AsSsize_t(arguments[1]) : 0;
+
+    return PyErr_Occurred() ? NULL : fields_of(self, slot, length);
 }
 
 static PyObject *prepare(Transfers *self, PyObject *const *arguments, Py_ssize_t count)
@@ -153,19 +106,8 @@ static PyObject *prepare(Transfers *self, PyObject *const *arguments, Py_ssize_t
     if (PyErr_Occurred())
         return NULL;
 
-    slot->control = (struct iocb){
-        .aio_data = slot - self->slots,
-        .aio_lio_opcode = IOCB_CMD_FDSYNC,
-        .aio_fildes = self->disk,
-        .aio_flags = IOCB_FLAG_RESFD,
-        .aio_resfd = self->wake,
-    };
-    if (slot->opcode != FSYNC) {
-        slot->control.aio_lio_opcode = slot->opcode == WRITE ? IOCB_CMD_PWRITE : IOCB_CMD_PREAD;
-        slot->control.aio_buf = (uintptr_t)data_of(self, slot);
-        slot->control.aio_nbytes = slot->size;
-        slot->control.aio_offset = place;
-    }
+    slot->control =
+        describe(slot - self->slots, slot->opcode, self->disk, self->wake, data_of(self, slot), slot->size, place);
     Py_RETURN_NONE;
 }
 
@@ -202,6 +144,7 @@ static PyObject *submit(Transfers *self, PyObject *const *arguments, Py_ssize_t 
         if (!slot)
             return NULL;
         slot->control.aio_rw_flags = arguments[1] == Py_True || slot->opcode == FSYNC ? 0 : RWF_NOWAIT;
+        slot->control.aio_rw_flags |= slot->is_durable ? RWF_DSYNC : 0;
         batch[at] = &slot->control;
     }
 
@@ -241,19 +184,11 @@ static PyObject *reply(Transfers *self, PyObject *const *arguments, Py_ssize_t c
     if (PyErr_Occurred())
         return NULL;
 
-    struct reply head = {.length = REPLY_HEADER, .error = -error, .unique = slot->unique, .written = slot->size};
-    void *message = &head;
-    if (!error && slot->opcode == WRITE)
-        head.length = sizeof head;
-    if (!error && slot->opcode == READ) {
-        head.length += slot->size;
-        message = memcpy(data_of(self, slot) - REPLY_HEADER, &head, REPLY_HEADER);
-    }
-    ssize_t sent;
+    int is_sent;
     Py_BEGIN_ALLOW_THREADS
-    sent = write(self->fuse, message, head.length);
+    is_sent = write_reply(self->fuse, slot->unique, slot->opcode, error, data_of(self, slot), slot->size);
     Py_END_ALLOW_THREADS
-    return PyBool_FromLong(sent >= 0);
+    return PyBool_FromLong(is_sent);
 }
 
 static void destroy_context(Transfers *self)
@@ -285,28 +220,18 @@ static void free_transfers(Transfers *self)
 
 static int open_context(Transfers *self)
 {
-    aio_context_t context = 0;
-
     self->page = sysconf(_SC_PAGESIZE);
     self->room = self->count > 0 && self->count <= SLOTS_MAX ? self->memory.len / self->count : 0;
     if (self->room <= self->page || (self->room | (uintptr_t)self->memory.buf) % self->page) {
         PyErr_SetString(PyExc_ValueError, "the memory does not have two or more whole pages for each slot");
         return -1;
     }
-    if (self->stamps.len < self->count * STAMP) {
-        PyErr_SetString(PyExc_ValueError, "there is not a stamp for each slot");
-        return -1;
-    }
     if (!(self->slots = PyMem_Calloc(self->count, sizeof *self->slots))) {
         PyErr_NoMemory();
         return -1;
     }
-    if (syscall(SYS_io_setup, self->count, &context) == 0) {
-        struct ring *ring = self->ring = (struct ring *)context;
-        if (ring->magic == RING_MAGIC && !ring->incompatible_features && ring->header_length == sizeof *ring)
-            return 0;
-        errno = ENOSYS;
-    }
+    if ((self->ring = open_ring(self->stamps.len / STAMP)))
+        return 0;
     PyErr_SetFromErrno(PyExc_OSError);
     return -1;
 }
@@ -327,6 +252,7 @@ static PyObject *new_transfers(PyTypeObject *type, PyObject *arguments, PyObject
 
 static PyMethodDef methods[] = {
     METHOD("receive", receive, METH_O),
+    METHOD("examine", examine, METH_FASTCALL),
     METHOD("prepare", prepare, METH_FASTCALL),
     METHOD("prepare_unit", prepare_unit, METH_FASTCALL),
     METHOD("submit", submit, METH_FASTCALL),

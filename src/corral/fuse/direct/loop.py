@@ -8,29 +8,34 @@ around the data, then writes it to its new place, and then waits for the remap.
 The loop handles only success. A transfer that has failed, or for which the filesystem would have to wait, is handed to
 the session as if it had just arrived. So the rules for errors, repeats and waiting requests exist once.
 
+Where the direct threads exist, they read the connection from the loop's first transfer on (table.py). The loop then
+gets only the requests and the results that they leave to it, in their slots.
+
 This module has the rules, and makes no system call, so the simulator runs it too. A real mount has pump.py below it.
 
-  FUSE-12  The loop submits a write only while the mount may write and corrald holds no writes. It replies only while
-           the session may reply. A write that has failed keeps its grant until the disk's watch has let it go.
+  FUSE-12  The loop and the threads submit a write only while the mount may write and corrald holds no writes. They
+           reply only while the session may reply. A write that has failed keeps its grant until the disk's watch has
+           let it go.
 """
 
 import errno
 import logging
 import os
-from collections.abc import Callable
 from functools import partial
-from typing import Final, Protocol, TypeAlias, final
+from typing import Final, final
 
-from corral.base.hitters import HeavyHitters
 from corral.base.time import MICROSECOND, Instant, Nanoseconds
 from corral.base.world import World
 from corral.fuse import protocol as p
+from corral.fuse.direct.parts import Calls, Counters, DirectDisk, DiskWatch, Granter, Pump, Replier
+from corral.fuse.direct.table import Recalled, Results, Table
 from corral.gfs.cache.grants import BlockRange, Grant, Grants
 from corral.gfs.disk.device import Device
 from corral.gfs.disk.format import BLOCK
 from corral.gfs.ops.copies import Copy
 
 SLOTS: Final = 192  # One slot is for the next request, and the others are for transfers.
+THREAD_SLOTS: Final = 1280  # These slots follow those of the loop. The threads use 1024 of them for transfers.
 BYTES_MAX: Final = 16 << 20  # While so many bytes are under way, no transfer above SMALL begins.
 LARGE_SLOTS: Final = 20  # These slots keep all their memory. The others keep only SMALL bytes after a request.
 SMALL: Final = 64 << 10
@@ -41,118 +46,7 @@ LINGER_NS: Final = 300 * MICROSECOND  # The loop polls for so long before other 
 _UNSUPPORTED: Final = (errno.EOPNOTSUPP, errno.EINVAL)
 _NOT_BEGUN: Final = (errno.EAGAIN, *_UNSUPPORTED)
 
-Request: TypeAlias = tuple[int, int, int, int, int]  # These are its length, opcode, handle, offset and size.
-Results: TypeAlias = list[tuple[int, int]]  # Each has the index of a slot, and a length or -errno.
-
 log = logging.getLogger("corral.fuse")
-
-
-class Calls(Protocol):
-    """The system calls for each request (transfers.py). A request has one slot from its arrival to its reply."""
-
-    def receive(self, index: int) -> Request | None:
-        """Reads the next request into a slot. Its opcode is 0 unless it is a plain read, write or fdatasync. Raises
-        OSError when the connection has ended."""
-
-    def prepare(self, index: int, place: int) -> None:
-        """Sets the offset on the disk for the request in a slot."""
-
-    def prepare_unit(self, index: int, place: int, size: int, writes: bool) -> None:
-        """Prepares another transfer of the slot's memory than that of its request."""
-
-    def submit(self, indexes: list[int], waits: bool) -> Results:
-        """Begins prepared transfers, and returns those that the kernel has refused. With `waits`, this may sleep. Any
-        thread may call it."""
-
-    def collect(self) -> Results:
-        """Returns the transfers that have ended, without waiting."""
-
-    def reply(self, index: int, error: int) -> bool:
-        """Answers the request in a slot. Returns False if its caller or the connection has ended."""
-
-    def close(self) -> None: ...
-
-
-class Pump(Protocol):
-    """Everything else that the loop needs of its process (pump.py)."""
-
-    def open(self, completed: Callable[[Results], None]) -> Calls | str:
-        """Returns the system calls, or the cause of their absence. `completed` gets the results that the loop does not
-        collect itself."""
-
-    def submit_in_thread(self, indexes: list[int]) -> None:
-        """Begins prepared transfers whose submission may sleep. A refusal arrives as a result."""
-
-    def take(self, index: int, length: int) -> None:
-        """Copies the request in a slot to the session."""
-
-    def data(self, index: int) -> memoryview:
-        """Returns the first SMALL bytes of a slot's data."""
-
-    def shrink(self, index: int) -> None:
-        """Frees the memory of a slot beyond SMALL bytes of data."""
-
-    def linger(self, is_idle: bool) -> bool:
-        """Returns whether the process polls for events now. With `is_idle`, it first offers its processor to others."""
-
-    def rest(self) -> None:
-        """Ends the polling, because another thread needs the processor."""
-
-    def close(self) -> None:
-        """Gives the disk back. No transfer may be under way."""
-
-
-class DirectDisk(Protocol):
-    """The disk below all layers of the mount (real/disk/device.py)."""
-
-    @property
-    def is_device(self) -> bool: ...
-
-    @property
-    def can_flush(self) -> bool: ...
-
-    def flush_failed(self, error: OSError) -> OSError: ...
-
-
-class Replier(Protocol):
-    """The session, which gets all requests that the loop does not answer."""
-
-    @property
-    def hitters(self) -> HeavyHitters[int]: ...
-
-    def sample_use(self, file: int) -> None:
-        """Samples a request on this file for `corral top`."""
-
-    def may_reply(self) -> bool: ...
-
-    def serve(self, length: int) -> None:
-        """Serves the request that the pump has copied."""
-
-
-class Granter(Protocol):
-    """The filesystem, as the maker of grants (gfs/ops/direct.py)."""
-
-    def needs_only_a_flush(self, grant: Grant) -> bool: ...
-
-    def mark_written(self, grant: Grant, offset: int, size: int) -> bool: ...
-
-    def begin_copy(self, grant: Grant, entry: BlockRange, offset: int, size: int) -> Copy | None: ...
-
-    def end_copy(self, copy: Copy, ended: Callable[[bool | OSError], None]) -> bool: ...
-
-
-class DiskWatch(Protocol):
-    """The part of a mount that handles the errors of its disk, and the holds of corrald."""
-
-    def clearance(self, *, writes: bool) -> int:
-        """Returns 0 if no such transfer may pass it by now. A transfer counts only if the result at its end equals the
-        result at its beginning."""
-
-    def note_failure(self, error: OSError) -> None:
-        """Changes the clearance at once, if the error means that the disk may have lost its cache."""
-
-    async def wait_after(self, error: OSError, *, writes: bool) -> bool:
-        """Returns when a transfer that has failed can have no further effect. Returns False if the error is final."""
 
 
 @final
@@ -168,6 +62,7 @@ class _Slot:
         self.length = 0  # This is the length of the request, and `size` that of its data.
         self.offset = 0
         self.size = 0
+        self.is_durable = False  # The request is a write with O_DSYNC.
         self.moved = 0  # This is the length of its transfer. It is -1 when the last one has ended.
         self.copy: Copy | None = None  # The request writes to shared blocks.
         self.saved = b""  # This is the data of the request while the slot has the unit around it.
@@ -195,19 +90,20 @@ class DirectLoop:
         pump: Pump,
         session: Replier,
     ) -> None:
-        self.reads = 0  # These five count the requests that the loop has answered.
+        self.reads = 0  # These five count the answered requests, and those of the threads after `count_threads`.
         self.writes = 0
         self.flushes = 0
         self.read_bytes = 0
         self.write_bytes = 0
-        self.written = 0  # This counts the writes that the disk has completed.
-        self.durable = 0  # A flush of the loop has covered so many of them.
+        self.by_threads = 0  # The threads have answered so many of these reads and writes.
+        self.table: Table | None = None  # This is set if the mount can have the threads.
         self.flushing = 0  # So many flushes are under way. Each needs a thread of the kernel, on this processor.
         self.lost: dict[int, int] = {}  # The session serves the flushes of these files, to report a loss (FUSE-17).
         self.off_because = ""  # This is empty while the loop works.
         self._world: Final = world
         self._now: Final = world.now
         self._granter: Final = granter
+        self._grants: Final = grants
         self._granted: Final = grants.by_handle
         self._device: Final = device
         self._disk: Final = disk
@@ -215,6 +111,10 @@ class DirectLoop:
         self._pump: Final = pump
         self._session: Final = session
         self._hitters: Final = session.hitters
+        self._written = self._durable = 0  # These are the result of `count_writes` on a mount without the threads.
+        self._ahead: Table | None = None  # This is `table` while the threads read the connection.
+        self._is_failing = False  # The watch has not got all errors of a batch yet.
+        self._may_start = True  # The threads have not failed to start.
         self._is_open = False
         self._is_closed = False
         self._sector = SECTOR  # This becomes BLOCK when the disk refuses a transfer of sectors.
@@ -234,14 +134,26 @@ class DirectLoop:
     def is_wanted(self) -> bool:
         """Returns whether requests should be read by `receive`."""
         if not self._granted or self._is_closed or self.off_because:
-            return False
+            return self._ahead is not None
         return self._is_open or self._open()
 
+    @property
+    def has_grants(self) -> bool:
+        return bool(self._granted) and not self._is_closed and not self.off_because
+
+    def count_writes(self) -> tuple[int, int]:
+        """Returns the number of writes that the disk has completed into its cache, and of those that a flush of the
+        loop or the threads has covered."""
+        return (self._written, self._durable) if self.table is None else self.table.threads.count_writes(0, 0)
+
     def ages(self) -> list[tuple[Nanoseconds, bool]]:
-        """Returns the age of each transfer that the disk has not answered, and whether it writes."""
+        """Returns the age of each transfer that the disk has not answered, and whether it writes. Of those of the
+        threads, it has only the oldest read and the oldest write."""
+        read, write = (0, 0) if self.table is None else self.table.threads.oldest()
         now = self._now()
         slots = self._slots if self._under_way else []
-        return [(now - slot.sent, slot.opcode != p.READ) for slot in slots if slot.sent]
+        ages = [(now - slot.sent, slot.opcode != p.READ) for slot in slots if slot.sent]
+        return ages + [(now - sent, writes) for sent, writes in [(read, False), (write, True)] if sent]
 
     def _open(self) -> bool:
         calls = self._pump.open(self.completed)
@@ -249,6 +161,9 @@ class DirectLoop:
             self._give_up(calls)
         else:
             self._calls, self._is_open = calls, True
+            if (threads := self._pump.open_threads(self._take_news)) is not None:
+                self.table = self._grants.table = Table(threads, self._grants, self._adopt)
+                self._slots.extend([_Slot(index) for index in range(SLOTS, SLOTS + THREAD_SLOTS)])
         return self._is_open
 
     def _give_up(self, cause: str) -> None:
@@ -260,12 +175,96 @@ class DirectLoop:
         """Takes no further request, sends no further reply, and closes the pump when the last transfer has ended."""
         if not self._is_closed:
             self._is_closed = True
+            self.stop_threads()
             for slot in self._slots:
                 if slot.copy is not None and slot.moved < 0:  # Its remap may wait for a lock that never comes.
                     self._pass_on(slot)
         if self._is_open and not self._under_way:
             self._is_open = False
             self._pump.close()
+
+    # --- the direct threads ------------------------------------------------------------------------------------------
+
+    def permit_threads(self) -> None:
+        """Passes the conditions of FUSE-12 to the threads. Whatever makes one of them stricter must call this."""
+        if self._ahead is not None:
+            may_reply = not self._is_failing and not self.off_because and self._session.may_reply()
+            clearance = self._clearance(writes=False) if may_reply else 0
+            until = self._grants.owned_until() if self._device.may_write() and self._clearance(writes=True) else 0
+            self._ahead.threads.permit(clearance, until, self._disk.can_flush, self._sector)
+
+    def stop_threads(self) -> None:
+        """Takes the connection and all transfers back from the threads. `serve_queued` must follow before the session
+        reads again."""
+        table, self._ahead = self._ahead, None
+        if table is not None:
+            table.threads.stop()
+            table.clear()
+            self._session.read_from(None, -1)
+
+    def serve_queued(self) -> None:
+        """Gives the session the requests that the stopped threads have read."""
+        while self.table is not None and self._is_open and (queued := self.table.threads.take()) is not None:
+            self._pump.take(queued[0], queued[1])
+            self._give_back(queued[0])
+            self._session.serve(queued[1])
+
+    def count_threads(self) -> None:
+        """Adds what the threads have answered to the figures of the loop, the device and the files."""
+        if self.table is None:
+            return
+        usages, latencies = self.table.threads.take_usage()
+        device = self._device
+        device.latencies.add_all(latencies)
+        for file, reads, read_bytes, writes, write_bytes, flushes, latencies in usages:
+            transfers = self._session.count_uses(file, reads + writes + flushes)
+            transfers.latencies.add_all(latencies)
+            transfers.threaded += reads + writes
+            self.flushes += flushes
+            self.by_threads += reads + writes
+            counters: list[Counters] = [self, device, transfers]
+            for each in counters:
+                each.reads += reads
+                each.read_bytes += read_bytes
+                each.writes += writes
+                each.write_bytes += write_bytes
+
+    def _publish(self, table: Table, slot: _Slot, grant: Grant, handle: int) -> None:
+        """Lets the threads serve the next requests of the kind that the loop has just admitted."""
+        if self._ahead is None:
+            if not self._may_start or not self._session.may_reply():
+                return
+            try:
+                table.threads.start()
+            except OSError as error:
+                self._may_start = False
+                log.warning("the direct threads of this mount cannot start: %s", error.strerror)
+                return
+            self._ahead = table
+            self._session.read_from(table.threads, self._pump.queue_fd)
+        grant.flush_suffices = grant.number not in self.lost and self._granter.needs_only_a_flush(grant)
+        table.publish(grant, handle, -1 if slot.opcode == p.FSYNC else slot.offset // BLOCK)
+        self.permit_threads()
+
+    def _adopt(self, grant: Grant, recalled: Recalled) -> None:
+        slot = self._slots[recalled[0]]
+        _, length, slot.file, slot.sent, slot.clearance, slot.covers = recalled
+        slot.length, slot.opcode, _, slot.offset, slot.size, slot.is_durable = self._calls.examine(slot.index, length)
+        slot.grant, slot.moved, slot.arrived, slot.converts, slot.waits = grant, slot.size, slot.sent, False, True
+        grant.adopt(slot.entry, slot.offset, slot.size)
+        self._under_way += 1
+        self._bytes += slot.size
+        self.flushing += slot.opcode == p.FSYNC
+
+    def _take_news(self) -> None:
+        assert self.table is not None
+        if results := self.table.take_results():
+            self.completed(results)
+            self.permit_threads()
+
+    def _give_back(self, index: int) -> None:
+        if self.table is not None and not self._session.has_left:  # Otherwise another process has the ledger.
+            self.table.threads.give_back(index)
 
     # --- requests ----------------------------------------------------------------------------------------------------
 
@@ -298,16 +297,24 @@ class DirectLoop:
         other: _Slot | None = None
         try:
             while len(batch) < BATCH_MAX:
-                free = self._large or self._small
-                slot = free[-1]
-                request = self._calls.receive(slot.index)
+                free, ahead = self._large or self._small, self._ahead
+                if ahead is None:
+                    slot = free[-1]
+                    request = self._calls.receive(slot.index)
+                elif (queued := ahead.threads.take()) is not None:
+                    slot = self._slots[queued[0]]
+                    request = self._calls.examine(queued[0], queued[1])
+                    if queued[2]:  # This request may ask for the times of a file that was written before it.
+                        ahead.note_writes()
+                else:
+                    break
                 if request is None:
                     break
-                slot.length, slot.opcode, handle, slot.offset, slot.size = request
+                slot.length, slot.opcode, handle, slot.offset, slot.size, slot.is_durable = request
                 if not self._has_room(slot.size) or not self._admit(slot, handle):
                     other = slot
                     break
-                batch.append(free.pop())
+                batch.append(free.pop() if ahead is None else slot)
                 self._admitted += 1
                 self._under_way += 1
                 self._bytes += slot.size
@@ -317,7 +324,10 @@ class DirectLoop:
         if other is None:
             return 0
         self._pump.take(other.index, other.length)  # This comes last, because `_submit` may use the session's buffers.
-        self._shrink(other, other.length)
+        if other.index < SLOTS:
+            self._shrink(other, other.length)
+        else:
+            self._give_back(other.index)
         return other.length
 
     def _has_room(self, size: int) -> bool:
@@ -326,30 +336,35 @@ class DirectLoop:
     def _admit(self, slot: _Slot, handle: int) -> bool:
         """Begins the transfer for the request in a slot, if a grant covers it."""
         grant = self._granted.get(handle) if slot.opcode else None
-        if grant is None:
+        if grant is None or self.off_because:
             return False
+        if grant.needs_times and slot.opcode == p.WRITE:
+            self._grants.note_write(grant)
         slot.converts, slot.moved, slot.arrived = False, slot.size, 0
-        if slot.opcode == p.FSYNC:
+        if slot.opcode == p.FSYNC or slot.is_durable:
             if not grant.is_active or not self._disk.can_flush or grant.number in self.lost:
                 return False
             if not self._granter.needs_only_a_flush(grant):
                 return False
+        if slot.opcode == p.FSYNC:
             place = 0
             grant.begin(slot.size)
-            slot.covers = self.written
+            slot.covers = self._written if self.table is None else self.count_writes()[0]
             self.flushing += 1
             self._pump.rest()
         elif (slot.offset | slot.size) % self._sector:
             return False
         else:
             place = grant.admit(slot.entry, slot.offset, slot.size, slot.opcode == p.WRITE)
-            if not place and slot.opcode == p.WRITE:
+            if not place and slot.opcode == p.WRITE and not slot.is_durable:
                 slot.converts = True
                 place = grant.admit(slot.entry, slot.offset, slot.size, True, False)
             if not place:
-                return slot.opcode == p.WRITE and self._admit_copy(slot, grant)
+                return slot.converts and self._admit_copy(slot, grant)
         slot.grant, slot.file = grant, grant.number
         self._calls.prepare(slot.index, place)
+        if self.table is not None and not slot.converts:
+            self._publish(self.table, slot, grant, handle)
         return True
 
     def _admit_copy(self, slot: _Slot, grant: Grant) -> bool:
@@ -402,7 +417,9 @@ class DirectLoop:
         """Answers the transfers that have ended."""
         for index, result in results:  # Errors come first, because they can void a flush of the same batch.
             if result < 0 and -result not in _NOT_BEGUN:
+                self._is_failing = True
                 self._fail(self._slots[index], OSError(-result, os.strerror(-result)))
+        self._is_failing = False
         clearance = self._clearance(writes=False) if not self._is_closed and self._session.may_reply() else 0
         again: list[_Slot] = []
         units: list[_Slot] = []
@@ -433,6 +450,8 @@ class DirectLoop:
         """Counts and answers a transfer that has succeeded. Returns False if it must not be answered."""
         size, device, grant = slot.size, self._device, slot.grant
         assert grant is not None
+        if (slot.opcode == p.FSYNC or slot.is_durable) and not self._disk.can_flush:
+            return False  # Another flush may have taken the error of this one.
         if slot.opcode == p.READ:
             self.reads += 1
             self.read_bytes += size
@@ -440,7 +459,7 @@ class DirectLoop:
             device.read_bytes += size
         elif slot.opcode == p.WRITE:
             if slot.copy is None:
-                self._count_written(size)
+                self._count_written(slot)
             if grant.pages is not None and grant.has_pages(slot.offset, size):
                 return False  # A buffered read has come since the write began.
             if slot.converts and not self._granter.mark_written(grant, slot.offset, size):
@@ -448,10 +467,10 @@ class DirectLoop:
             self.writes += 1
             self.write_bytes += size
         else:
-            if not self._disk.can_flush:  # Another flush may have taken the error of this one.
-                return False
             self.flushes += 1
-            self.durable = max(self.durable, slot.covers)
+            self._durable = max(self._durable, slot.covers)
+            if self.table is not None:
+                self.table.threads.count_writes(0, slot.covers)
         self._count_use(slot, now)
         self._calls.reply(slot.index, 0)  # The session learns of the end of the connection when it reads.
         self._free(slot)
@@ -470,7 +489,7 @@ class DirectLoop:
 
     def _remap(self, slot: _Slot, copy: Copy) -> bool:
         """Ends the transfer of a copy, because its remap needs the glock, whose holder may wait for the transfers."""
-        self._count_written(slot.moved)
+        self._count_written(slot)
         copy.grant.end(slot.moved)
         slot.moved = -1
         self._passed_on += 1
@@ -483,10 +502,13 @@ class DirectLoop:
         if not (may_reply and self._finish(slot, self._now())):
             self._pass_on(slot)
 
-    def _count_written(self, size: int) -> None:
-        self.written += 1
+    def _count_written(self, slot: _Slot) -> None:
         self._device.writes += 1
-        self._device.write_bytes += size
+        self._device.write_bytes += slot.moved
+        if not slot.is_durable:
+            self._written += 1
+            if self.table is not None:
+                self.table.threads.count_writes(1, 0)
 
     def _count_use(self, slot: _Slot, now: Instant) -> None:
         hitters = self._hitters
@@ -510,7 +532,7 @@ class DirectLoop:
         return not slot.waits and not self._is_closed
 
     def _fail(self, slot: _Slot, error: OSError) -> None:
-        if slot.opcode == p.FSYNC:
+        if slot.opcode == p.FSYNC or (slot.is_durable and error.errno != errno.ENOSPC):
             self._disk.flush_failed(error)
         if self._watch is not None:
             self._watch.note_failure(error)
@@ -538,8 +560,11 @@ class DirectLoop:
         self._under_way -= 1
         self._bytes -= slot.size
         self.flushing -= slot.opcode == p.FSYNC
-        self._shrink(slot, slot.size)
-        (self._large if slot.index < LARGE_SLOTS else self._small).append(slot)
+        if slot.index < SLOTS:
+            self._shrink(slot, slot.size)
+            (self._large if slot.index < LARGE_SLOTS else self._small).append(slot)
+        else:
+            self._give_back(slot.index)
         assert grant is not None
         if slot.copy is not None:
             slot.copy.aside.put_back()

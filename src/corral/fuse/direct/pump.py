@@ -1,20 +1,23 @@
-"""The pump gives the direct loop its memory, its system calls, a thread and the event loop of a real process."""
+"""The pump gives the direct loop its memory, its system calls, its threads and the event loop of a real process."""
 
 import asyncio
 import errno
+import logging
 import mmap
 import os
 from collections.abc import Callable
 from contextlib import suppress
 from importlib import import_module
-from typing import Final, TypeAlias, final
+from typing import Final, NamedTuple, TypeAlias, final
 
 from corral.fuse import protocol as p
 from corral.fuse.device import FuseDevice
 from corral.fuse.direct import transfers
-from corral.fuse.direct.loop import LARGE_SLOTS, SLOTS, SMALL, Calls, Results
+from corral.fuse.direct.loop import LARGE_SLOTS, SECTOR, SLOTS, SMALL, THREAD_SLOTS
+from corral.fuse.direct.parts import Calls
+from corral.fuse.direct.table import Results, Threads
 from corral.fuse.direct.transfers import PAGE
-from corral.fuse.restart.ledger import STAMP
+from corral.fuse.restart.ledger import STAMP, Ledger
 from corral.real.disk.aio import address_of
 from corral.real.disk.device import RealDisk
 from corral.real.polling import Polling
@@ -22,6 +25,11 @@ from corral.real.proc.resident import release_pages
 from corral.real.workers import Workers
 
 HUGE_PAGE: Final = 2 << 20
+# This is MAP_NORESERVE. Most slots use only their first pages, so a small host need not promise all of them.
+_NO_RESERVE: Final = 0x40 if os.uname().machine.startswith(("ppc", "sparc")) else 0x4000
+NO_LEASE: Final = (memoryview(b""), 0)
+
+log = logging.getLogger("corral.fuse")
 
 MakeCalls: TypeAlias = Callable[[memoryview, int, int, int, int, memoryview], Calls]
 
@@ -34,11 +42,37 @@ def fastest_calls() -> MakeCalls:
     return make
 
 
+class ThreadSetup(NamedTuple):
+    """`make` is the class of the direct threads, and `lease` the result of `PageReader.lease_word`."""
+
+    make: Callable[..., Threads]
+    ledger: Ledger
+    lease: Callable[[], tuple[memoryview, int]] | None
+
+
+def compiled_threads() -> Callable[..., Threads] | None:
+    """Returns the class of the direct threads, or None if this installation has no compiled modules."""
+    make: Callable[..., Threads] | None = None
+    with suppress(ModuleNotFoundError):
+        make = import_module("corral.fuse.direct._threads").Threads
+    return make
+
+
 @final
 class RealPump:
     """Implements `direct.Pump` between a connection and a disk."""
 
-    def __init__(self, fuse: FuseDevice, disk: RealDisk, polling: Polling, make_calls: MakeCalls) -> None:
+    def __init__(
+        self,
+        fuse: FuseDevice,
+        disk: RealDisk,
+        polling: Polling,
+        make_calls: MakeCalls,
+        setup: ThreadSetup | None = None,
+    ) -> None:
+        self.queue_fd = -1
+        self._setup = setup
+        self._threads: Threads | None = None
         self._fuse: Final = fuse
         self._disk: Final = disk
         self._polling: Final = polling
@@ -51,7 +85,7 @@ class RealPump:
         self._memory: memoryview
         self._calls: Calls
         self._completed: Callable[[Results], None]
-        self._wake = -1
+        self._wake = self._news = self._disk_fd = -1
 
     def open(self, completed: Callable[[Results], None]) -> Calls | str:
         if not self._disk.direct:
@@ -61,9 +95,10 @@ class RealPump:
             self._wake = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
         except OSError as error:
             return f"it has no memory or no descriptor for them ({error.strerror})"
-        disk, stamps = self._disk.lend(), self._fuse.stamps[STAMP:]
+        self._disk_fd, stamps = self._disk.lend(), self._fuse.stamps[STAMP : (1 + SLOTS) * STAMP]
+        slots = len(self._memory) // self._room
         try:
-            self._calls = self._make_calls(self._memory, SLOTS, self._fuse.fd, disk, self._wake, stamps)
+            self._calls = self._make_calls(self._memory, slots, self._fuse.fd, self._disk_fd, self._wake, stamps)
         except OSError as error:
             os.close(self._wake)
             self._disk.take_back()
@@ -73,16 +108,57 @@ class RealPump:
         return self._calls
 
     def _map(self) -> None:
-        self._mapping = mapping = mmap.mmap(-1, HUGE_PAGE + SLOTS * self._room, flags=mmap.MAP_PRIVATE)
+        if self._setup is not None:
+            try:
+                self._map_slots(SLOTS + THREAD_SLOTS)
+                return
+            except OSError as error:
+                self._give_up_threads(f"it cannot reserve their address space ({error.strerror})")
+        self._map_slots(SLOTS)
+
+    def _map_slots(self, count: int) -> None:
+        self._mapping = mapping = mmap.mmap(-1, HUGE_PAGE + count * self._room, flags=mmap.MAP_PRIVATE | _NO_RESERVE)
         self._start = -address_of(memoryview(mapping)) % HUGE_PAGE
-        self._memory = memoryview(mapping)[self._start : self._start + SLOTS * self._room]
-        large = LARGE_SLOTS * self._room
+        self._memory = memoryview(mapping)[self._start : self._start + count * self._room]
         with suppress(OSError):  # A kernel without huge pages refuses the advice.
             mapping.madvise(mmap.MADV_NOHUGEPAGE)
             # In a huge page, a long transfer is one segment for the device, and its pages are pinned at once.
-            mapping.madvise(mmap.MADV_HUGEPAGE, self._start, large + -large % HUGE_PAGE)
+            for first in [0] if count == SLOTS else [0, SLOTS * self._room]:
+                large = first % HUGE_PAGE + LARGE_SLOTS * self._room
+                mapping.madvise(mmap.MADV_HUGEPAGE, self._start + first - first % HUGE_PAGE, large + -large % HUGE_PAGE)
+
+    def open_threads(self, has_news: Callable[[], None]) -> Threads | None:
+        setup = self._setup
+        if setup is None:
+            return None
+        lease, mark = NO_LEASE if setup.lease is None else setup.lease()
+        try:
+            self.queue_fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+            self._news = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+            threads = self._threads = setup.make(
+                memory=self._memory[SLOTS * self._room :], first=SLOTS, large=LARGE_SLOTS,
+                stamp=self._fuse.stamps[-STAMP:], rows=setup.ledger.requests.reserve(THREAD_SLOTS + 1),
+                lease=lease, mark=mark, fuse=self._fuse.fd, disk=self._disk_fd, requests=self.queue_fd, news=self._news,
+                parallel=len(os.sched_getaffinity(0)) // 2, polls=self._polling.enabled,
+            )  # fmt: skip
+        except OSError as error:
+            self._give_up_threads(f"a limit such as fs.aio-max-nr is reached ({error.strerror})")
+            return None
+        self._disk.flushes_fail = lambda: threads.permit(0, 0, False, SECTOR)
+        self._loop.add_reader(self._news, has_news)
+        return threads
+
+    def _give_up_threads(self, cause: str) -> None:
+        self._setup = None
+        log.warning("this mount has no direct threads, because %s", cause)
 
     def close(self) -> None:
+        if self._threads is not None:
+            self._loop.remove_reader(self._news)
+            self._threads.close()
+        for fd in (self.queue_fd, self._news):
+            if fd >= 0:
+                os.close(fd)
         self._loop.remove_reader(self._wake)
         self._thread.close()
         self._calls.close()

@@ -4,7 +4,7 @@ This is the reference of _transfers.c, which a compiled wheel uses in its place.
 
 The memory is divided equally among the slots. A slot has the 80 bytes before the data at the end of its first page. So
 the data begins on a page, as O_DIRECT requires, and is never copied. The first bytes of a request arrive in the slot's
-stamp of the ledger.
+stamp of the ledger. The slots behind the last stamp are those of the direct threads.
 """
 
 import mmap
@@ -14,16 +14,17 @@ from typing import Final, final
 
 from corral.fuse import protocol as p
 from corral.fuse import replies
-from corral.fuse.direct.loop import Request, Results
+from corral.fuse.direct.parts import Request
+from corral.fuse.direct.table import Results
 from corral.fuse.restart.ledger import STAMP
-from corral.real.disk.aio import Queue
+from corral.real.disk.aio import DSYNC, NOWAIT, Queue
 
 PAGE: Final = mmap.PAGESIZE
 # These are length, opcode, unique and the length of extensions, and then handle, offset, size and the two flags.
 _REQUEST: Final = struct.Struct("=IIQ20xH2xQQII8xI4x")
 _FSYNC_LENGTH: Final = p.HEADER_SIZE + 16  # Its flags lie in the lower half of the offset of the other requests.
 _WRITTEN: Final = struct.Struct("=IiQII")
-_FOR_THE_FILESYSTEM: Final = os.O_APPEND | os.O_SYNC
+_FOR_THE_FILESYSTEM: Final = os.O_APPEND | os.O_SYNC & ~os.O_DSYNC
 
 
 @final
@@ -37,6 +38,7 @@ class _Slot:
         self.opcode = 0
         self.unique = 0
         self.size = 0
+        self.is_durable = False
         self.place = 0  # These three describe the transfer.
         self.moved = 0
         self.writes = False
@@ -49,8 +51,6 @@ class Transfers:
 
     def __init__(self, memory: memoryview, slots: int, fuse: int, disk: int, wake: int, stamps: memoryview) -> None:
         room = len(memory) // slots
-        if len(stamps) < slots * STAMP:
-            raise ValueError("there is not a stamp for each slot")
         self._slots: Final = [
             _Slot(memory, index * room, (index + 1) * room, stamps[index * STAMP : (index + 1) * STAMP])
             for index in range(slots)
@@ -68,6 +68,10 @@ class Transfers:
         if not length:
             return None
         slot.request[:STAMP] = slot.buffers[0]
+        return self.examine(index, length)
+
+    def examine(self, index: int, length: int) -> Request:
+        slot = self._slots[index]
         stated, opcode, unique, extensions, handle, offset, size, kind, flags = _REQUEST.unpack_from(slot.request)
         if opcode == p.READ:
             is_transfer = length == p.HEADER_BUFFER and kind & p.READ_LOCK_OWNER and size <= slot.room
@@ -77,9 +81,10 @@ class Transfers:
             is_transfer = opcode == p.FSYNC and length == _FSYNC_LENGTH and offset & p.FSYNC_DATA_ONLY
             offset = size = 0
         if not is_transfer or stated != length or extensions:
-            return length, 0, 0, 0, 0
+            return length, 0, 0, 0, 0, False
         slot.opcode, slot.unique, slot.size = opcode, unique, size
-        return length, opcode, handle, offset, size
+        slot.is_durable = opcode == p.WRITE and flags & os.O_DSYNC != 0
+        return length, opcode, handle, offset, size, slot.is_durable
 
     def prepare(self, index: int, place: int) -> None:
         slot = self._slots[index]
@@ -97,7 +102,8 @@ class Transfers:
             if slot.opcode == p.FSYNC:
                 self._queue.prepare_flush(index)
             else:
-                self._queue.prepare(index, slot.writes, slot.at, slot.moved, slot.place, waits)
+                flags = (0 if waits else NOWAIT) | (DSYNC if slot.is_durable else 0)
+                self._queue.prepare(index, slot.writes, slot.at, slot.moved, slot.place, flags)
         return self._queue.submit(indexes)
 
     def collect(self) -> Results:

@@ -7,6 +7,7 @@ can be killed between any two stores, so each row becomes valid with its last on
            knows, and every open file. It may have more.
 """
 
+import errno
 import mmap
 import os
 from collections.abc import Iterator
@@ -29,7 +30,7 @@ LOST_FILES: Final = 33  # So many files have lost changes in that failure.
 NEW_FROM: Final = 34  # If this is not 0, files of this generation or a higher one are newer than all detours.
 
 STAMP: Final = 16  # A request begins with so many bytes, of which the last eight are its number.
-STAMPS: Final = 256  # The session has the first stamp, and each slot of the direct loop has a further one.
+STAMPS: Final = 256  # The session has the first, each slot of the direct loop one, and the direct threads the last.
 _STAMPS_AT: Final = 4096
 _TABLES_AT: Final = 8192
 # These are the rows of each table, and the words in a row. The last five tables have taken the end of the table of
@@ -77,7 +78,7 @@ class Table:
         keys = self.words[first:end:width].tolist()
         self.at = dict(zip(keys, range(first, end, width), strict=True))
         self.at.pop(0, None)
-        self._free = [first + index * width for index, key in enumerate(keys) if not key]
+        self._free = [first + index * width for index, key in enumerate(keys) if not key][::-1]
 
     def add(self, key: int) -> None:
         """Adds a row without values, unless it is there."""
@@ -120,6 +121,17 @@ class Table:
     def rows(self) -> list[tuple[int, int, int]]:
         words = self.words
         return [(key, words[at + 1], words[at + 2]) for key, at in self.at.items()]
+
+    def reserve(self, count: int) -> memoryview:
+        """Returns free rows behind the used ones, which the caller fills by itself. Raises OSError."""
+        at = max(self.at.values()) + self._width if self.at else self._first
+        end = at + count * self._width
+        length = (end - self._first) // self._width
+        if length > self._rows:
+            raise OSError(errno.ENOSPC, "the ledger is full")
+        self._free = [each for each in self._free if not at <= each < end]
+        self.words[self._length] = max(self.words[self._length], length)
+        return self.words[at:end]
 
     def _take(self) -> int:
         if self._free:

@@ -43,7 +43,7 @@ async def pass_on(session: Session, keeps_waiting: Callable[[object], bool]) -> 
     request that awaits this future waits for the next process. Raises Withdrawn. The session goes on if this call is
     cancelled before `has_left` is set."""
     requests = session.requests.waiting.values()
-    session.intake.stop()
+    session.stop_reading()
     try:
         while session.is_serving and (  # noqa: ASYNC110 (four kinds of events can end this wait)
             session.is_busy or not all(each.can_pass(keeps_waiting) for each in requests)

@@ -7,17 +7,21 @@ would make a transfer wrong (docs/internals/design/direct.md).
 A grant has a table of the ranges that requests work on. A write that also stores bytes of which it is not the source,
 because it copies shared blocks or fills a part of a block, has its range alone.
 
+The direct threads of a mount have a cache of `admit` (fuse/direct/table.py). A grant revokes there whatever it stops
+allowing.
+
   GFS-38  No transfer of a grant is under way when a glock is lowered, or when a block of its file is freed or changed
           through the cache.
   GFS-39  While a grant may be written to, the data cache has no block of its file.
   GFS-143 No other request works on a block of an exclusive range.
 """
 
-from typing import Any, Final, final
+from collections.abc import Callable
+from typing import Any, Final, Protocol, final
 
-from corral.base.time import SECOND
+from corral.base.time import FOREVER, SECOND, Instant
 from corral.base.world import World
-from corral.gfs.cache.kernel.readpages import ReadPages
+from corral.gfs.cache.kernel.readpages import PART, ReadPages
 from corral.gfs.disk.device import Device
 from corral.gfs.disk.extent import ExtentTree
 from corral.gfs.disk.format import BLOCK
@@ -25,6 +29,22 @@ from corral.gfs.disk.format import BLOCK
 TIMES_NS: Final = SECOND  # Writes under a grant leave the times of the file unchanged for at most this long.
 WEIGHT_MIN: Final = 64 << 10  # A smaller transfer counts as so many bytes, because it takes the disk as long.
 WEIGHT_MAX: Final = 8 << 20  # The transfers of one file that `admit` lets begin have at most this weight together.
+REACH: Final = 1 << 24  # `alike_around` looks at so many blocks on each side, which are 64 GiB.
+
+
+class GrantTable(Protocol):
+    """The cache of grants that the direct threads use. A transfer of theirs that a call concerns has begun under its
+    grant when that call returns, as if by `admit`."""
+
+    def update(self, grant: "Grant") -> bool:
+        """Takes the flags of a grant. Returns whether the threads have a transfer of it under way."""
+
+    def revoke(self, grant: "Grant", first: int, end: int) -> None: ...
+
+    def remove(self, grant: "Grant") -> None: ...
+
+    def note_writes(self) -> None:
+        """Calls `Grants.note_write` for the files that the threads have written while they needed new times."""
 
 
 @final
@@ -47,8 +67,11 @@ class Grant:
         self.extents: Final = extents
         self.size = size
         self.is_active = True  # This is False from the beginning of the withdrawal.
-        self.is_writable = False  # A write may begin without a new modification time.
+        self.is_writable = False  # A write may begin without the filesystem.
+        self.needs_times = False  # The next such write must be followed by `Grants.note_write`.
         self.was_writable = False
+        self.table: GrantTable | None = None  # This is set while the direct threads know the grant.
+        self.flush_suffices = False  # The direct threads may serve an fdatasync.
         self.weight = 0  # This is the sum over the transfers under way.
         self.handles: Final[list[int]] = []
         self.drained: Final[list[Any]] = []  # Each future completes when the last transfer has ended.
@@ -81,6 +104,20 @@ class Grant:
             self.is_writable and (self.pages is None or not self.has_pages(offset, size)) if write else self.is_active
         )
 
+    def alike_around(self, block: int, first: int, end: int) -> tuple[int, int, bool]:
+        """Returns the blocks of [first, end) around an admitted one for which only their extents decide about a read,
+        and whether that holds for a write too."""
+        first, end = max(first, block - REACH), min(end, block + REACH, self.size // BLOCK)
+        for other in self._exclusive:
+            if other.end <= block:
+                first = max(first, other.end)
+            else:
+                end = min(end, other.first)
+        if self.pages is None:
+            return first, end, True
+        offset, upto = self.pages.alike_around(block * BLOCK, first * BLOCK, end * BLOCK)
+        return offset // BLOCK, upto // BLOCK, not self.has_pages(block * BLOCK, BLOCK)
+
     def has_pages(self, offset: int, size: int) -> bool:
         """Returns whether a write of these bytes must drop pages of the kernel before its reply (GFS-142)."""
         return self.pages is not None and self.pages.overlaps(offset, offset + size)
@@ -101,7 +138,10 @@ class Grant:
             self._exclusive.append(entry)
 
     def overlapping(self, first: int, end: int, own: BlockRange) -> BlockRange | None:
-        """Returns another range than `own` that has one of these blocks."""
+        """Returns another range than `own` that has one of these blocks. The direct threads lose these blocks, because
+        the caller wants them alone."""
+        if self.table is not None:
+            self.table.revoke(self, first, end)
         for other in self._ranges:
             if other.first < end and first < other.end and other is not own:
                 return other
@@ -128,14 +168,36 @@ class Grant:
         if self.is_active:
             self.pages = self.pages or ReadPages()
             self.pages.add(offset, end)
+            if self.table is not None:
+                self.table.revoke(self, (offset - offset % PART) // BLOCK, (end + -end % PART) // BLOCK)
+
+    def stop_writes(self) -> None:
+        """Sends the next write to the filesystem."""
+        self.is_writable = self.needs_times = False
+        if self.table is not None:
+            self.table.update(self)
+
+    def require_commit(self) -> None:
+        """Notes that an fdatasync needs more than a flush from now on."""
+        self.flush_suffices = False
+        if self.table is not None:
+            self.table.update(self)
 
     def refuse(self) -> None:
         """Lets no further transfer begin. `Grants.withdraw` waits for those under way."""
-        self.is_active = self.is_writable = False
+        if self.table is not None:
+            self.table.remove(self)
+        self.is_active = self.is_writable = self.needs_times = False
 
     def begin(self, size: int) -> None:
         assert self.is_active, "GFS-38"
         self.weight += max(size, WEIGHT_MIN)
+
+    def adopt(self, entry: BlockRange, offset: int, size: int) -> None:
+        """Enters a transfer that the direct threads have begun. An exclusive range may be waiting for it already."""
+        entry.first, entry.end = offset // BLOCK, (offset + size + BLOCK - 1) // BLOCK
+        self._ranges[entry] = None
+        self.begin(size)
 
     def end(self, size: int) -> None:
         """Ends a transfer. The device has answered it, so it cannot take effect later."""
@@ -161,14 +223,19 @@ class Grants:
         self.is_closed = False  # The mount ends, so no grant may be made.
         self.admits_writes = True  # If this is False, the direct loop passes every write to the filesystem.
         self.withdrawals = 0
+        self.table: GrantTable | None = None
+        self.set_times: Callable[[int], bool] = lambda _number: False  # It returns False if it would have to wait.
+        self.owned_until: Callable[[], Instant] = lambda: FOREVER  # The owner record allows writes until then.
         self._world: Final = world
-        self.is_written = False  # A write may begin under a grant, or may be under way.
+        self.is_written = False  # A write under a grant may be under way, or may begin without `note_write`.
         self._device: Final = device
         self._covering_flush = 0  # This flush of the device, or a later one, covers the writes that have ended.
 
     @property
     def unflushed(self) -> bool:
         """Returns whether a write under a grant may lack a flush. The device does not see those of the direct loop."""
+        if self.table is not None:
+            self.table.note_writes()
         return self.is_written or self._device.flushed < self._covering_flush
 
     def grant(self, number: int, extents: ExtentTree, size: int, handle: int) -> Grant:
@@ -185,21 +252,34 @@ class Grants:
         return grant
 
     def allow_writes(self, grant: Grant) -> None:
-        """Lets writes begin until the times of the file are due again. The caller has just set these times."""
-        grant.is_writable, grant.was_writable = self.admits_writes, True
+        """Lets writes begin until `Grant.stop_writes`. The caller has just set the times of the file."""
+        grant.is_writable, grant.was_writable, grant.needs_times = self.admits_writes, True, False
+        if grant.table is not None:
+            grant.table.update(grant)
         if not self.is_written:
-            self.is_written = True
-            self._world.call_at(self._world.now() + TIMES_NS, self._age_times)
+            self._begin_period()
+
+    def note_write(self, grant: Grant) -> None:
+        """Sets the times of a file for the first write since they became due."""
+        grant.needs_times = False
+        if not self.set_times(grant.number):
+            grant.stop_writes()
+        if not self.is_written:
+            self._begin_period()
+
+    def _begin_period(self) -> None:
+        self.is_written = True
+        self._world.call_at(self._world.now() + TIMES_NS, self._age_times)
 
     def _age_times(self) -> None:
         self.is_written = False
         for grant in self.by_file.values():
-            grant.is_writable = False
-            if grant.was_writable and grant.weight:
+            grant.needs_times = grant.is_writable
+            if grant.was_writable and ((grant.table is not None and grant.table.update(grant)) or grant.weight):
                 self.is_written = True
         self._covering_flush = self._device.flushes + 1
         if self.is_written:
-            self._world.call_at(self._world.now() + TIMES_NS, self._age_times)
+            self._begin_period()
 
     async def withdraw(self, number: int) -> None:
         """Ends the grant of a file, and waits for its transfers. They wait only for the disk and the lease."""

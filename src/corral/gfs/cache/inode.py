@@ -294,8 +294,8 @@ class Inode(ExtentOwner):
         return not (self.in_use() or self.dirty) and (self.data is None or self.data.is_clean)
 
     def attributes(self, ino: int) -> Attributes:
-        if self.grant is not None:
-            self.grant.is_writable = False  # A program has seen the times, so the next write must change them.
+        if self.grant is not None and self.grant.is_writable:
+            self.grant.stop_writes()  # A program has seen the times, so the next write must change them.
         return Attributes(
             ino & INO_MASK,
             self.mode,

@@ -188,6 +188,9 @@ class ExtentMap:
                 found.append(((logical + skip, (physical & NUMBER) + skip, count - skip), physical >= SHARE))
         return found
 
+    def leaf_of(self, block: int) -> ExtentNode:
+        return self._leaf(block)[0]
+
     def leaf_end(self, block: int) -> int:
         """The end of the range that is loaded together with this block."""
         return self._leaf(block)[1]

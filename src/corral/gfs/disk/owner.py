@@ -212,6 +212,9 @@ class Ownership:
         """Returns whether the last look at the record still allows a write. Any thread may call this."""
         return self._world.now() < min(self._valid_until, self._paused_at)
 
+    def valid_until(self) -> Instant:
+        return min(self._valid_until, self._paused_at)
+
     async def _resume(self) -> None:
         """Confirms the right to write. Versions without DISK_OWNER replay a journal without a look at the record, so
         after a pause the journal is read too."""

@@ -81,6 +81,7 @@ class Direct:
         self._grants: Final = content.volume.grants
         self._handles: Final = content.handles.by_number
         self._queue: Final = content.volume.device_queue
+        self._grants.set_times = self._set_times
 
     def read(
         self, ino: int, handle: int, offset: int, size: int, *, paged: bool = False
@@ -109,6 +110,17 @@ class Direct:
         volume = self._volume
         inode = volume.inodes.by_number[grant.number]
         return inode.metadata_transaction <= volume.journal.durable and (inode.data is None or inode.data.is_clean)
+
+    def _set_times(self, number: int) -> bool:
+        """Sets the times of a file whose grant has allowed a write. That needs no hold and no gate, because a demotion
+        and a freeze withdraw the grant first."""
+        volume = self._volume
+        if volume.must_throttle:
+            return False
+        inode = volume.inodes.by_number[number]
+        inode.mtime_ns = inode.ctime_ns = volume.world.wall_ns()
+        volume.touch(inode, times_only=True)
+        return True
 
     def mark_written(self, grant: Grant, offset: int, size: int) -> bool:
         """Completes a write into unwritten blocks, whose data is on the device. Returns False if that would have to

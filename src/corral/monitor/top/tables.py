@@ -138,6 +138,7 @@ IMAGES: Final = Table(
         _WRITTEN,
         _LATENCY,
         _LATENCY_P99,
+        Column("in C", "threaded", 4, lambda row: "" if row.threaded is None else f"{row.threaded:.0%}", 6, right=True),
     ),
     "latency_p99",
 )

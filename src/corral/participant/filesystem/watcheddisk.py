@@ -49,11 +49,13 @@ T = TypeVar("T")
 
 
 class Bypass(Protocol):
-    """The direct loop, whose transfers go to the disk by themselves. `written` counts its writes that have ended,
-    and `durable` those of them that its own flushes have covered."""
+    """The direct loop with its threads, whose transfers go to the disk by themselves."""
 
-    written: int
-    durable: int
+    def count_writes(self) -> tuple[int, int]:
+        """Returns the number of its writes that have ended, and of those that its own flushes have covered."""
+
+    def permit_threads(self) -> None:
+        """Passes the present clearance to its threads."""
 
     def ages(self) -> list[tuple[Nanoseconds, bool]]:
         """Returns the age of each transfer that the disk has not answered, and whether it writes."""
@@ -110,6 +112,7 @@ class WatchedDisk:
         hold.writers.append(self._is_writing)
 
     def _is_writing(self) -> bool:
+        self._clearance_changed()  # A hold has begun (DISK-1).
         return self._writing > 0 or self._disk.is_writing or any(writes for _, writes in self._bypass_ages())
 
     @property
@@ -181,6 +184,11 @@ class WatchedDisk:
         """Records at once that the device may have lost its cache in a transport error. So the direct loop acknowledges
         no flush before `wait_after` has handled that error (DISK-3)."""
         self._doubts += error.errno in TRANSPORT and self._unflushed is not None
+        self._clearance_changed()
+
+    def _clearance_changed(self) -> None:
+        if self.bypass is not None:
+            self.bypass.permit_threads()
 
     async def wait_after(self, error: OSError, *, writes: bool) -> bool:
         """Handles the error of a transfer as that of a first attempt here (DISK-4). Returns whether such an error is
@@ -201,8 +209,9 @@ class WatchedDisk:
 
     def _note_bypassed(self, unflushed: Unflushed) -> None:
         """Records the writes of the direct loop since the last call. There are no copies of them."""
-        if self.bypass is not None and self.bypass.written > max(self._bypassed, self.bypass.durable):
-            self._bypassed = self.bypass.written
+        written, durable = (0, 0) if self.bypass is None else self.bypass.count_writes()
+        if written > max(self._bypassed, durable):
+            self._bypassed = written
             unflushed.add_unknown()
 
     # --- requests ----------------------------------------------------------------------------------------------------
@@ -348,7 +357,7 @@ class WatchedDisk:
         in_transport = error.errno in TRANSPORT
         if not self._repeats or not (in_transport or error.errno == errno.ENOSPC):
             raise error
-        self._doubts += in_transport and self._unflushed is not None
+        self.note_failure(error)
         request.error = error.errno or errno.EIO
         if request.failed is None:
             request.failed = world.now()
@@ -372,4 +381,5 @@ class WatchedDisk:
     def _break(self, cause: str, removal: str = Removal.DISK) -> None:
         if not self._broken:
             self._broken, self._removal = cause, removal
+            self._clearance_changed()
             self._lost(cause)

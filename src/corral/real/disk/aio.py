@@ -35,7 +35,8 @@ _IOCB_SIZE: Final = _IOCB.size
 _EVENT_SIZE: Final = _EVENT.size
 _FDSYNC: Final = 3
 _RESFD: Final = 1
-_NOWAIT: Final = 8  # RWF_NOWAIT
+NOWAIT: Final = 8  # These two are RWF_NOWAIT and RWF_DSYNC.
+DSYNC: Final = 2
 
 _pack_iocb: Final = _IOCB.pack_into
 _unpack_events: Final = _EVENT.iter_unpack
@@ -74,10 +75,9 @@ class Queue:
         self._eventfd: Final = eventfd
         self.fd = -1  # The caller sets this to the descriptor of the disk.
 
-    def prepare(self, index: int, writes: bool, at: int, length: int, offset: int, waits: bool) -> None:
-        """Describes a transfer between byte `at` of the memory and byte `offset` of the disk. With `waits`, its
+    def prepare(self, index: int, writes: bool, at: int, length: int, offset: int, flags: int) -> None:
+        """Describes a transfer between byte `at` of the memory and byte `offset` of the disk. Without NOWAIT, its
         submission may sleep."""
-        flags = 0 if waits else _NOWAIT
         _pack_iocb(
             self._iocbs, index * _IOCB_SIZE,
             index, 0, flags, writes, 0, self.fd, self._address + at, length, offset, 0, _RESFD, self._eventfd,
@@ -130,7 +130,7 @@ class DirectReads:
             return None
         slot = self._free[-1]
         queue.fd = fd
-        queue.prepare(slot, False, slot * SLOT_SIZE, length, offset, False)
+        queue.prepare(slot, False, slot * SLOT_SIZE, length, offset, NOWAIT)
         for _, result in queue.submit([slot]):
             self._supported = -result not in _UNSUPPORTED
             return None

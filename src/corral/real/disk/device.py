@@ -120,6 +120,8 @@ class RealDisk:
         self._closed = False
         self.closed: Callable[[], None] = _no_listener
         """Called when the file is closed, so that no transfer is under way and none can begin."""
+        self.flushes_fail: Callable[[], None] = _no_listener
+        """Called in any thread when `can_flush` becomes False."""
         self._failed: OSError | None = None  # error of a flush or of a cancelled write: from then on every flush fails
 
     @property
@@ -157,6 +159,7 @@ class RealDisk:
         """Records a failed flush. The kernel may have dropped the pages that it could not write, and the next flush
         would succeed without them."""
         self._failed = failed = OSError(error.errno, f"{self.path}: flush failed: {error.strerror}")
+        self.flushes_fail()
         return failed
 
     def take_back(self) -> None:
@@ -291,6 +294,7 @@ class RealDisk:
         if isinstance(error, OSError):
             self._lost_write = True
             self._failed = self._failed or error
+            self.flushes_fail()
 
     def _close(self) -> None:
         if self._reads is not None:

@@ -223,7 +223,7 @@ class Play:
 
     def prepare(self, node):
         node.filesystem.clones.least = 1
-        self.pumps[node.world] = SimulatedPump(node.world, node.filesystem)
+        self.pumps[node.world] = SimulatedPump(node.world, node.filesystem, threads=node.slot != 1)
 
     async def program(self, node, steps):
         rng = self.rng

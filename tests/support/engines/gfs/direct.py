@@ -83,7 +83,7 @@ class Image:
             return await in_order([(at, [*map(bytes, buffers)], flush) for at, buffers, flush in writes], may_go_on)
 
         in_order, disk.write_in_order, disk.write = disk.write_in_order, from_the_cache, checked
-        self.pumps[node] = SimulatedPump(node.world, node.filesystem)
+        self.pumps[node] = SimulatedPump(node.world, node.filesystem, threads=node.slot != 1)
 
     def range(self):
         return self.rng.choice(BUSY) + self.rng.randrange(8), self.rng.randrange(1, 5)

@@ -152,9 +152,11 @@ class Play:
 
     # --- requests ----------------------------------------------------------------------------------------------------
 
-    async def request(self, node, image, handle, first, count, data=None):
+    async def request(self, node, image, handle, first, count, data=None, *, is_durable=False):
         offset, size, filesystem = first * SECTOR, count * SECTOR, node.filesystem
-        found = await self.pumps[node].call(p.READ if data is None else p.WRITE, handle, offset, size, data)
+        found = await self.pumps[node].call(
+            p.READ if data is None else p.WRITE, handle, offset, size, data, is_durable=is_durable
+        )
         if found is not PASSED_ON:
             self.admitted += 1
             return found
@@ -164,6 +166,8 @@ class Play:
             image.ino, handle, offset, data, append=False, from_cache=False, kill_suidgid=False
         )
         assert written == size
+        if is_durable:
+            await filesystem.fsync(image.ino, handle, data_only=True)
         return None
 
     async def change(self, node, image, first, count, serial, call):
@@ -177,6 +181,7 @@ class Play:
             if not serial:  # The kernel drops these pages after the reply.
                 await node.filesystem.volume.kernel.notifier.invalidate_inode(image.ino, first * SECTOR, count * SECTOR)
             change.ended = self.tick()
+        return change
 
     @contextmanager
     def if_there_is_space(self):
@@ -210,9 +215,11 @@ class Play:
             if choice < 0.5:
                 serial = self.tick()
                 data = b"".join(content(sector, serial) for sector in range(first, first + count))
-                await self.change(
-                    node, image, first, count, serial, self.request(node, image, handle, first, count, data)
-                )
+                is_durable = serial % 16 == 0
+                write = self.request(node, image, handle, first, count, data, is_durable=is_durable)
+                change = await self.change(node, image, first, count, serial, write)
+                if is_durable:
+                    change.synced = change.ended
             elif choice < 0.9:
                 await self.read(node, image, handle, first, count)
             else:
@@ -317,7 +324,7 @@ class Play:
             node.filesystem.clones.least = 1
             node.filesystem.volume.device.disk.sector = self.sector
             node.filesystem.volume.kernel.notifier = Pages(node.world)
-            self.pumps[node] = SimulatedPump(node.world, node.filesystem)
+            self.pumps[node] = SimulatedPump(node.world, node.filesystem, threads=node.slot != 1)
         node = self.cluster.nodes[0]
         filesystem = node.filesystem
         if self.has_quotas:

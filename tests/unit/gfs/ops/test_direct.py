@@ -3,16 +3,19 @@
 import pytest
 
 from corral.api.gfs import O_DIRECT, Changes
+from corral.fuse import protocol as p
+from corral.fuse.direct.table import Table
 from corral.gfs.cache import grants
 from corral.gfs.cache.data import FileData
 from corral.gfs.locking import ioqueue
 from corral.gfs.ops.direct import Direct
-from tests.support.engines.direct_pump import pass_through
+from tests.support.engines.direct_pump import PASSED_ON, SimulatedPump, pass_through
 from tests.support.engines.gfs import direct
 from tests.support.gfs.mounted import ME, O_RDWR, Mounted
 from tests.support.gfs.world import BLOCK, World
 from tests.support.plants.beside import caught_by
 from tests.support.plants.gfs_plants import withdraw_without_a_drain
+from tests.support.plants.source import rewrite
 
 
 def test_direct_requests_beside_everything_that_ends_a_grant():
@@ -33,6 +36,16 @@ def test_plant_a_hand_over_does_not_drain_the_grant(monkeypatch):
 @caught_by("GFS-38", test_more_seeds_of_direct_requests)
 def test_plant_blocks_are_freed_before_the_grant_is_drained(monkeypatch):
     withdraw_without_a_drain(monkeypatch, in_hand_overs=False)
+
+
+@caught_by("FUSE-40", test_more_seeds_of_direct_requests)
+def test_plant_the_threads_keep_a_withdrawn_grant(monkeypatch):
+    monkeypatch.setattr(Table, "remove", lambda self, grant: setattr(grant, "table", None))
+
+
+@caught_by("FUSE-40", test_more_seeds_of_direct_requests)
+def test_plant_the_threads_flush_in_place_of_a_commit(monkeypatch):
+    rewrite(monkeypatch, grants.Grant, "require_commit", "self.table.update(self)", "pass")
 
 
 @caught_by("GFS-39", test_more_seeds_of_direct_requests)
@@ -75,7 +88,7 @@ def test_a_grant_covers_only_bytes_within_the_file(offset, size):
     assert not admits(grant, offset, size, write=False)
 
 
-def test_the_first_write_after_a_stat_or_after_a_second_changes_the_times():
+def test_the_first_write_after_a_stat_goes_to_the_filesystem_and_changes_the_times():
     m = Mounted()
     _, handle, grant = image(m)
     before = m.stat("image").mtime_ns
@@ -83,9 +96,42 @@ def test_the_first_write_after_a_stat_or_after_a_second_changes_the_times():
     assert admits(grant, write=False)
     m.put(handle, 0, b"b" * BLOCK)
     assert admits(grant)
-    m.run(m.world.sleep_until(m.world.now() + grants.TIMES_NS + 1))
-    assert not admits(grant)
     assert m.stat("image").mtime_ns > before
+
+
+@pytest.mark.parametrize("threads", [False, True])
+@pytest.mark.parametrize("closes", [False, True])
+def test_a_write_after_a_pause_stays_on_the_direct_path_and_gets_its_time_and_its_sync(threads, closes):
+    m = Mounted()
+    ino, handle, _ = image(m)
+    pump = SimulatedPump(m.world, m.fs, threads=threads)
+    m.run(pump.call(p.WRITE, handle, 0, BLOCK, b"b" * BLOCK))
+    m.run(m.world.sleep_until(m.world.now() + 3 * grants.TIMES_NS))
+    m.sync()
+    assert not m.volume.grants.unflushed
+    pump.has_news, before = lambda: None, m.world.wall_ns()  # The report of the threads has not arrived yet.
+    pump.loop.permit_threads()
+    assert m.run(pump.call(p.WRITE, handle, 0, BLOCK, b"c" * BLOCK)) is None
+    if closes:
+        m.run(m.fs.release(ino, handle, None))
+    assert m.volume.grants.unflushed
+    assert m.stat("image").mtime_ns >= before
+    pump.loop.count_threads()
+    assert (pump.loop.writes, pump.loop.by_threads) == (2, threads)
+
+
+def test_the_threads_leave_the_first_write_after_a_stat_to_the_filesystem():
+    m = Mounted()
+    _, handle, _ = image(m)
+    pump = SimulatedPump(m.world, m.fs, threads=True)
+    assert m.run(pump.call(p.WRITE, handle, 0, BLOCK, b"b" * BLOCK)) is None
+    m.stat("image")
+    assert m.run(pump.call(p.WRITE, handle, 0, BLOCK, b"c" * BLOCK)) is PASSED_ON
+
+
+@caught_by("FUSE-40", test_the_threads_leave_the_first_write_after_a_stat_to_the_filesystem)
+def test_plant_the_threads_write_after_a_stat(monkeypatch):
+    rewrite(monkeypatch, grants.Grant, "stop_writes", "self.table.update(self)", "pass")
 
 
 def test_fdatasync_after_an_overwrite_is_one_flush():

@@ -19,6 +19,7 @@ from tests.support.gfs.mounted import ME, O_RDONLY, O_RDWR, Mounted, fails
 from tests.support.gfs.quotas import check_counted
 from tests.support.plants.beside import caught_by
 from tests.support.plants.gfs_plants import every_range_is_alone
+from tests.support.plants.source import rewrite
 from tests.unit.gfs.pair import Pair
 
 DIRECT = O_RDWR | O_DIRECT
@@ -43,6 +44,38 @@ def test_plant_every_range_is_alone(monkeypatch):
 @caught_by("GFS-142", test_more_seeds_of_guests_on_clones)
 def test_plant_a_write_leaves_the_pages_of_a_reader(monkeypatch):
     monkeypatch.setattr(ReadPages, "overlaps", lambda *_: False)
+
+
+@caught_by("FUSE-40", test_more_seeds_of_guests_on_clones)
+def test_plant_the_threads_keep_an_exclusive_range(monkeypatch):
+    rewrite(monkeypatch, Grant, "overlapping", "self.table is not None", "False")
+
+
+@caught_by("FUSE-40", test_more_seeds_of_guests_on_clones)
+def test_plant_the_threads_get_an_exclusive_range(monkeypatch):
+    rewrite(monkeypatch, Grant, "alike_around", "self._exclusive", "()")
+
+
+@caught_by("FUSE-40", test_more_seeds_of_guests_on_clones)
+def test_plant_the_threads_write_beside_a_new_reader(monkeypatch):
+    rewrite(monkeypatch, Grant, "pages_read", "self.table is not None", "False")
+
+
+@caught_by("FUSE-40", test_more_seeds_of_guests_on_clones)
+def test_plant_the_threads_get_the_blocks_of_a_reader(monkeypatch):
+    rewrite(monkeypatch, Grant, "alike_around", "self.pages is None", "True")
+
+
+def test_all_bytes_that_are_alike_have_pages_or_none():
+    rng = Random(1)
+    for _ in range(500):
+        pages, (offset, at, last) = ReadPages(), sorted(rng.randrange(12 * MIB) for _ in range(3))
+        for _ in range(rng.randrange(8)):
+            first = rng.randrange(10 * MIB)
+            rng.choice((pages.add, pages.add, pages.drop_begun))(first, first + rng.randrange(1, 2 * MIB))
+        low, high = pages.alike_around(at, offset, last + 1)
+        assert offset <= low <= at < high <= last + 1
+        assert len({pages.overlaps(each, each + 1) for each in (*range(low, high, MIB), high - 1)}) == 1
 
 
 def written(content, offset, data):

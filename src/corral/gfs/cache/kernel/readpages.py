@@ -28,6 +28,21 @@ class ReadPages:
                 return True
         return False
 
+    def alike_around(self, at: int, offset: int, end: int) -> tuple[int, int]:
+        """Returns the bytes of [offset, end) around the byte `at` for which `overlaps` has the same result."""
+        part, read = at // PART, self._read
+        other = 0 if self.overlaps(at, at + 1) else 1
+        above = read.find(other, part + 1, end // PART + 1)
+        offset = max(offset, (read.rfind(other, offset // PART, part) + 1) * PART)
+        if above >= 0 or not other:
+            end = min(end, (above if above >= 0 else len(read)) * PART)
+        for each in self._dropping:
+            if each < part:
+                offset = max(offset, (each + 1) * PART)
+            elif each > part:
+                end = min(end, each * PART)
+        return offset, end
+
     def drop_begun(self, offset: int, end: int) -> range:
         """Returns the parts that a notification must drop for these bytes. A read can bring them back at once."""
         parts = range(offset // PART, min(len(self._read), (end - 1) // PART + 1))
