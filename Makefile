@@ -200,7 +200,7 @@ bench-ports: $(STAMP)  ## requests and messages of ports, beside ZeroMQ with enc
 bench-peers: $(STAMP)  ## file operations beside a C server without a cluster and MooseFS, where they are installed (root; five minutes)
 	$(BIN)/python -m bench.wheel peers
 
-bench-vm: $(STAMP)  ## images of virtual machines beside ext4, the least FUSE server and MooseFS (root; fifteen minutes; OPTIONS)
+bench-vm: $(STAMP)  ## images of virtual machines beside a bare LUN, XFS, ext4, the least FUSE server and MooseFS (root; half an hour; OPTIONS)
 	$(BIN)/python -m bench.wheel vm $(OPTIONS)
 
 bench-lockpeers: $(STAMP)  ## locks of threads beside Redis and etcd, an idle node beside corosync, where they are installed (five minutes)

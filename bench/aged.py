@@ -25,7 +25,7 @@ from typing import Final
 
 from bench import common
 from bench.common import Missing, Row
-from bench.guests import NODES, fill, fio, removed, repeated, sparse, written_cluster
+from bench.guests import NODES, fill, fio, fragmented, loop_device, removed, repeated, written_cluster, xfs_on
 from bench.peers import MIB, PAGE
 
 SIZE: Final = 1024 * MIB
@@ -54,15 +54,11 @@ def _run(*command: object) -> str:
 def xfs(size: int) -> Iterator[Path]:
     if not all(map(shutil.which, ("mkfs.xfs", "losetup", "qemu-img"))):
         raise Missing("install xfsprogs and qemu-utils")
-    with contextlib.ExitStack() as stack:
-        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="corral-bench-")))
-        image, mount = fill(directory / "image", size), directory / "mount"
-        _run("mkfs.xfs", "-q", "-K", "-m", "reflink=1", image)
-        device = _run("losetup", "--direct-io=on", "--show", "--find", image).strip()
-        stack.callback(_run, "losetup", "--detach", device)
-        mount.mkdir()
-        _run("mount", device, mount)
-        stack.callback(_run, "umount", mount)
+    with (
+        tempfile.TemporaryDirectory(prefix="corral-bench-") as directory,
+        loop_device(fill(Path(directory, "image"), size)) as device,
+        xfs_on(device) as mount,
+    ):
         yield mount
 
 
@@ -136,8 +132,7 @@ def pauses(directory: Path) -> list[float]:
             os.fsync(file)
 
     with removed([directory / name for name in ("scattered.raw", "first.raw", "second.raw")]) as (image, *clones):
-        sparse(image, 2 * PAGE * EXTENTS)
-        fio([image], "--rw=write:4k --bs=4k --iodepth=32 --end_fsync=1 --io_size=50%", 600, once=True)
+        fragmented(image, EXTENTS)
         return [longest_write(image, lambda: clone(target)) for target in clones]  # noqa: B023
 
 

@@ -1,10 +1,12 @@
-"""What the benchmarks of virtual machines share: fio as a guest, images, and a cluster on a file without holes."""
+"""What the benchmarks of virtual machines share: fio as a guest, images, XFS, and a cluster on a file without holes."""
 
 import contextlib
 import json
 import mmap
 import os
+import shutil
 import subprocess
+import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -13,8 +15,8 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from bench import common
-from bench.common import cpu_of
-from bench.peers import MIB
+from bench.common import Missing, cpu_of
+from bench.peers import MIB, PAGE
 
 from corral.localcluster.layout import Layout
 
@@ -54,11 +56,11 @@ def fio(paths: Sequence[Path], options: str, seconds: float, pids: Sequence[int]
     return Run(rates, megabytes, cpu / max(requests, 1) * 1e6)
 
 
-def fill(path: Path, size: int) -> Path:
-    """Writes every block of a file, past the page cache."""
+def fill(path: Path, size: int, *, direct: bool = True) -> Path:
+    """Writes every block of a file. `direct`: past the page cache."""
     piece = mmap.mmap(-1, MIB)
     piece.write(os.urandom(MIB))
-    file = os.open(path, os.O_CREAT | os.O_WRONLY | os.O_DIRECT, 0o600)
+    file = os.open(path, os.O_CREAT | os.O_WRONLY | (os.O_DIRECT if direct else 0), 0o600)
     try:
         for offset in range(0, size, MIB):
             if os.pwrite(file, piece, offset) != MIB:
@@ -73,6 +75,35 @@ def sparse(path: Path, size: int) -> Path:
     with path.open("wb") as file:
         file.truncate(size)
     return path
+
+
+def fragmented(path: Path, extents: int) -> None:
+    """Makes an image in which every second block is a hole."""
+    sparse(path, 2 * PAGE * extents)
+    fio([path], "--rw=write:4k --bs=4k --iodepth=32 --end_fsync=1 --io_size=50%", 600, once=True)
+
+
+@contextlib.contextmanager
+def loop_device(image: Path, *, direct: bool = True) -> Iterator[Path]:
+    command = ["losetup", f"--direct-io={'on' if direct else 'off'}", "--show", "--find", image]
+    device = subprocess.check_output(command, text=True).strip()
+    try:
+        yield Path(device)
+    finally:
+        subprocess.run(["losetup", "--detach", device], check=True)
+
+
+@contextlib.contextmanager
+def xfs_on(device: Path) -> Iterator[Path]:
+    if shutil.which("mkfs.xfs") is None:
+        raise Missing("install xfsprogs")
+    subprocess.run(["mkfs.xfs", "-q", "-K", "-m", "reflink=1", device], check=True)
+    with tempfile.TemporaryDirectory(prefix="corral-bench-") as mount:
+        subprocess.run(["mount", device, mount], check=True)
+        try:
+            yield Path(mount)
+        finally:
+            subprocess.run(["umount", mount], check=True)
 
 
 @contextlib.contextmanager

@@ -84,9 +84,11 @@ def peers_table(bench: str = "peers") -> str:
 
 
 def vm_tables(path: Path = RESULTS / "vm.json") -> list[str]:
-    """The rows of all peers, with the CPU time for each request in brackets; those of corral alone; and those of
-    bench/aged.py, which come last."""
+    """The rows of all peers, with the CPU time for each request in brackets; those of corral alone; those of
+    bench/aged.py, which follow them; and those of bench/lun.py."""
     rows = json.loads(path.read_text())["rows"]
+    on_luns = [row for row in rows if row.get("table") == "lun"]
+    rows = [row for row in rows if row not in on_luns]
     found: dict[str, dict[str, dict[str, Any]]] = {}
     for row in rows:
         title, _, peer = row["name"].partition(": ")
@@ -102,7 +104,26 @@ def vm_tables(path: Path = RESULTS / "vm.json") -> list[str]:
         lines.append(f"| {title} | {' | '.join(cells)} |")
     others = [row for row in rows if ": " not in row["name"]]
     aged = next((index for index, row in enumerate(others) if row.get("of") == "XFS"), len(others))
-    return ["\n".join(lines), *(_ratios_of(part) for part in (others[:aged], others[aged:]) if part)]
+    tables = ["\n".join(lines)] if found else []
+    tables += [_ratios_of(part) for part in (others[:aged], others[aged:]) if part]
+    return [*tables, _lun_table(on_luns)] if on_luns else tables
+
+
+def _lun_table(rows: list[dict[str, Any]]) -> str:
+    """The rows of the filesystem with other mount options become the last column."""
+    against = [f"ratio with `{row['against']}`" for row in rows if row["against"]][:1]
+    lines = [["corral", "beside", "ratio", "target", *against]]
+    for row in rows:
+        median, target = _number(row["median"]), _number(row["mark"]) if "mark" in row else ""
+        if row["against"]:
+            lines[-1][-1] = _ratio(row)
+            continue
+        cells = [_judged(median, row), "", ""]
+        if "ratio" in row:
+            cells = [median, f"{_number(row['beside'])} ({row['of']})", _ratio(row)]
+        lines.append([_title(row), *cells, target, *[""] * len(against)])
+    head, *body = (f"| {' | '.join(cells)} |" for cells in lines)
+    return "\n".join([f"| {head}", "|---" * len(lines[-1]) + "|", *body])
 
 
 def _ratios_of(rows: list[dict[str, Any]]) -> str:

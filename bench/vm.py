@@ -29,6 +29,7 @@ These are measured on corral alone, and `base`, `beside` and `install` only once
               lock that another one has, and the mean size of an extent in the worst image
 
 `aged` has the rows of bench/aged.py: clones, backups, sectors and qcow2, beside XFS. They need 10 GiB of space.
+`lun` has the rows of bench/lun.py: a LUN with a latency, a quiet guest, and copies. They need 6 GiB of memory.
 
 Each peer is skipped with the reason if it is not installed. Needs root, /dev/fuse, fio, and five times --mib of space.
 `python -m bench.vm` measures the corral of that interpreter, and `make bench-vm` the compiled wheel.
@@ -49,11 +50,12 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from bench import aged, common
+from bench import aged, common, lun
 from bench.common import HEADING, Missing, Results, Row, until
 from bench.guests import NODES, Run, fill, fio, removed, repeated, servers_of, sparse, written_cluster
 from bench.peers import MIB, PAGE, Peer, moosefs
 from bench.report import vm_tables
+from tests.support.real import mountns
 
 from corral.api.scrubs import ScrubOptions
 from corral.fuse.ioctl import scrubbing
@@ -354,19 +356,24 @@ OWN_ROWS: Final = ("eight", "watched", "scrubbed", "base", "beside", "extents", 
 
 
 def parse_options() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    rows = (*LOADS, *OWN_ROWS, "aged")
-    parser.add_argument("--rows", nargs="+", choices=rows, default=rows, metavar="ROW", help="default: all")
+    parser = argparse.ArgumentParser(
+        description=__doc__, epilog=lun.__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    rows = (*LOADS, *OWN_ROWS, "aged", "lun")
+    choices = (*rows, *lun.GROUPS, *lun.CASES)
+    parser.add_argument("--rows", nargs="+", choices=choices, default=rows, metavar="ROW", help="default: all")
     parser.add_argument("--peers", nargs="+", choices=PEERS, default=PEERS)
     parser.add_argument("--seconds", type=float, default=4, help="of each run (default: 4)")
     parser.add_argument("--runs", type=int, default=3, help="of each row (default: 3)")
     parser.add_argument("--mib", type=int, default=2048, help="the size of an image (default: 2048)")
     parser.add_argument("--extents", type=int, default=1_000_000, help="each needs 4 KiB more space (default: 1000000)")
+    parser.add_argument("--mount-options", default="rw", metavar="OPTIONS", help="of corral in the rows `lun`")
+    parser.add_argument("--against", default="", metavar="OPTIONS", help="further mount options to compare with there")
     parser.add_argument("--json", type=Path, help="default: bench/results/vm.json, if all rows are measured")
     options = parser.parse_args()
     if options.mib < 64 or options.runs < 1 or options.seconds < 0.1 or not 1 <= options.extents <= 1 << 27:
         parser.error("the least values are --mib 64, --runs 1, --seconds 0.1 and --extents 1; --extents ends at 2^27")
-    options.is_whole = options.rows is rows and options.peers is PEERS
+    options.is_whole = options.rows is rows and options.peers is PEERS and options.mount_options == "rw"
     return options
 
 
@@ -401,15 +408,18 @@ def main() -> None:
     options = parse_options()
     if os.geteuid() or shutil.which("fio") is None:
         sys.exit("this needs root, to mount, and the package fio")
+    mountns.enter_own()
     results = Results("vm", mib=options.mib, seconds=options.seconds, runs=options.runs)
     print(HEADING)
-    if set(options.rows) != {"aged"}:
+    if set(options.rows) & {*LOADS, *OWN_ROWS}:
         measure(results, options)
     if "aged" in options.rows:
         try:
             results.add(*aged.measure(options.seconds, options.runs))
         except Missing as reason:
             print(f"without the rows beside XFS: {reason}")
+    for row in lun.measure(options):
+        results.add(row)
     if options.json or options.is_whole:
         results.write(options.json)
         print("", *vm_tables(options.json or common.RESULTS / "vm.json"), sep="\n\n")
