@@ -24,6 +24,7 @@ from corral.base.errors import ClusterError
 from corral.base.version import VERSION
 from corral.fuse.ioctl import cloning
 from corral.ipc.answers import NODE_STATE
+from tests.integration.guests import MIB, Guest
 from tests.released import stored
 from tests.released.mixed import DETECT, NODES, Cluster
 from tests.released.version import NEWEST, PRESENT, V0_2, Version
@@ -166,6 +167,26 @@ def test_the_plugin_of_proxmox_takes_a_snapshot_on_an_old_mount(cluster: Cluster
     call = [settings, "15", "volume_snapshot", json.dumps([{"path": str(storage)}, "data", disk, "old"])]
     subprocess.run(["perl", f"-I{proxmox.PERL}", proxmox.PERL / "call.pl", plugin, *call], check=True, timeout=120)
     assert (storage / f"images/{disk}.snapshots/old.raw").read_bytes() == content
+
+
+def test_a_guest_runs_through_an_upgrade_and_the_way_back(cluster: Cluster) -> None:
+    """The direct threads use the ledger of the release, which then takes it over again."""
+    if cluster.release == V0_2:
+        pytest.skip("the filesystem has features by now that this release lacks")
+    image, installed = cluster.mount(OLD) / "running", cluster.home.with_name("installed")
+    present = installed.readlink()
+    image.write_bytes(bytes(MIB))
+    with Guest(image, MIB) as guest:
+        for sources in (present, cluster.old.sources):
+            installed.unlink()
+            installed.symlink_to(sources)
+            cluster.corral("node", "restart", OLD)
+            assert (answer_to(NODE_STATE, str(cluster.socket(OLD))).version == VERSION) == (sources == present)
+            guest.goes_on(2000)
+    installed.unlink()
+    installed.symlink_to(present)
+    guest.check((cluster.mount(RESTARTED) / image.name).read_bytes(), guest.acknowledged)
+    image.unlink()
 
 
 def test_the_old_node_follows_beside_a_new_one(cluster: Cluster) -> None:

@@ -1,0 +1,184 @@
+"""The direct threads of real mounts: beside a stopped Python, a restart, a crash, and on a LUN that does not answer."""
+
+import ctypes
+import errno
+import os
+import signal
+import subprocess
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+
+import pytest
+
+from corral.base.time import SECOND
+from corral.fuse import protocol as p
+from corral.fuse.direct.pump import compiled_threads
+from tests.integration.fuse_support import needs_fuse
+from tests.integration.guests import MIB, PAGE, Guest, opened, read_direct, write_direct
+from tests.integration.puppets import Staying
+from tests.support.real.slowlun import slow_lun
+from tests.support.real.stories import until
+from tests.support.real.threads_rig import BLOCKS, DATA, FILE, Rig
+
+pytestmark = [
+    *needs_fuse,
+    pytest.mark.root,
+    pytest.mark.slow,
+    pytest.mark.skipif(compiled_threads() is None, reason="this installation has no modules in C"),
+]
+
+SIZE = 4 * MIB
+SEIZE, INTERRUPT, DETACH, ANY_THREAD = 0x4206, 0x4207, 17, 0x40000000  # These are from ptrace(2) and wait(2).
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    found = Staying(tmp_path_factory.mktemp("threads") / "c", detect=10)
+    try:
+        found.restore()
+        yield found
+    finally:
+        found.end()
+
+
+@pytest.fixture
+def image(cluster, request):
+    path = cluster.mount(1) / request.node.name
+    with opened(path, os.O_DIRECT) as fd:
+        write_direct(fd, 0, bytes(SIZE))
+        os.fsync(fd)
+    return path
+
+
+def count_threads(cluster):
+    names = []
+    for path in Path(f"/proc/{cluster.server(1).pid}/task").glob("*/comm"):
+        with suppress(OSError):
+            names.append(path.read_text())
+    return names.count("direct\n")
+
+
+def served(cluster):
+    (fuse,) = (each["figures"]["fuse"] for each in cluster.ask(1, "figures") if "fuse" in (each["figures"] or {}))
+    return fuse["direct"], fuse["threaded"]
+
+
+@contextmanager
+def python_stopped(pid):
+    """Stops the main thread of a process, and none of the others."""
+    ptrace = ctypes.CDLL(None).ptrace
+    if ptrace(SEIZE, pid, None, None):
+        pytest.skip("this process may not use ptrace")
+    try:
+        ptrace(INTERRUPT, pid, None, None)
+        os.waitpid(pid, ANY_THREAD)
+        yield
+    finally:
+        ptrace(DETACH, pid, None, None)
+
+
+def test_a_guest_goes_on_while_python_stands_still_also_after_a_pause(cluster, image):
+    def use(data):
+        write_direct(fd, 0, data)
+        os.fdatasync(fd)
+        write_direct(durable, PAGE, data)
+        assert read_direct(fd, 0, 2 * PAGE) == 2 * data
+
+    with opened(image, os.O_DIRECT) as fd, opened(image, os.O_DIRECT | os.O_DSYNC) as durable:
+        for _ in range(3):
+            use(bytes(PAGE))
+        time.sleep(6)  # The times of the file are due, and the last look at the owner record has expired.
+        before = time.time()
+        with ThreadPoolExecutor() as pool, python_stopped(cluster.server(1).pid):
+            for _ in range(3):
+                pool.submit(use, os.urandom(PAGE)).result(timeout=20)
+        assert os.stat(image).st_mtime >= before
+    until(lambda: not count_threads(cluster), "the threads to end after the last grant")
+
+
+def test_a_guest_and_other_programs_lose_nothing_in_restarts(cluster, image):
+    def create():
+        while guest.is_alive():
+            image.with_suffix(".note").write_bytes(b"note")
+            image.with_suffix(".note").unlink()
+
+    with ThreadPoolExecutor() as pool, Guest(image, SIZE) as guest:
+        creating = pool.submit(create)
+        for _ in range(2):
+            cluster.restart(1)
+            guest.goes_on(2000)
+            assert count_threads(cluster)
+    creating.result()
+    guest.check((cluster.mount(2) / image.name).read_bytes(), guest.acknowledged)
+
+
+def test_the_mount_option_turns_the_threads_off(cluster, image):
+    for options, has_threads in (("nodirectthreads", False), ("", True)):
+        cluster.remount(1, options)
+        assert not count_threads(cluster)
+        with Guest(image, SIZE) as guest:
+            guest.goes_on(2000)
+            direct, threaded = served(cluster)
+            assert bool(count_threads(cluster)) == has_threads
+        assert threaded > direct / 2 if has_threads else threaded == 0 < direct
+
+
+def test_the_guardian_answers_the_requests_that_the_threads_had(cluster, image):
+    """They wait in the queue for Python, which is stopped."""
+    puppet, server = cluster.puppet(1), cluster.server(1)
+    puppet(f"import mmap; f = os.open({str(image)!r}, os.O_RDONLY | os.O_DIRECT); page = mmap.mmap(-1, {PAGE})")
+    for _ in range(3):
+        puppet("os.preadv(f, [page], 0)")
+    with python_stopped(server.pid):
+        commands = [["stat", "-f", cluster.mount(1)]] * 5
+        waiting = [subprocess.Popen(each, stderr=subprocess.PIPE, text=True) for each in commands]
+        until(
+            lambda: all("request_wait" in Path(f"/proc/{each.pid}/wchan").read_text() for each in waiting), "requests"
+        )
+        puppet("os.preadv(f, [page], 0)")  # The threads have now read the earlier requests too.
+        os.kill(server.pid, signal.SIGKILL)
+        os.waitpid(server.pid, ANY_THREAD)
+    assert all(os.strerror(errno.EIO) in each.communicate(timeout=60)[1] for each in waiting)
+    cluster.end_puppets()
+    cluster.server(1, other_than=server)
+
+
+@contextmanager
+def on_a_silent_lun(path, flags):
+    with ExitStack() as stack:
+        lun = stack.enter_context(slow_lun(path, BLOCKS * PAGE))
+        rig = Rig(stack, compiled_threads(), path, 500, flags)
+        stack.callback(setattr, lun, "latency_ns", 0)
+        lun.latency_ns, lun.most_in_flight = 600 * SECOND, 0
+        yield rig, lun
+
+
+def test_large_transfers_wait_for_their_turn_and_small_ones_pass_them(tmp_path):
+    with on_a_silent_lun(tmp_path / "lun", os.O_RDWR | os.O_DIRECT) as (rig, lun):
+        for file in range(4):
+            rig.publish_all(FILE + file)
+        for unique in range(1, 301):
+            rig.send(unique, p.WRITE, PAGE, DATA, file=FILE + (unique - 1) // 100)
+        rig.send(301, p.READ, file=FILE + 3)
+        rig.send(302, p.GETATTR)
+        assert rig.take() == 302
+        assert [len(rig.threads.revoke(FILE + file, 0, 2)) for file in (1, 2, 3)] == [8 * MIB // DATA, 0, 1]
+        rig.publish_all(FILE + 2)
+        lun.latency_ns = 0
+        assert sorted(rig.reply()[0] for _ in range(200)) == [*range(1, 101), *range(201, 301)]
+        assert [rig.take() for _ in range(36)] == list(range(165, 201)), "a request was not looked up again"
+
+
+@pytest.mark.parametrize("flags", [os.O_DIRECT, 0], ids=["transfers hang", "submissions hang"])
+def test_other_requests_arrive_while_the_disk_hangs(tmp_path, flags):
+    with on_a_silent_lun(tmp_path / "lun", os.O_RDWR | flags) as (rig, lun):
+        rig.publish_all()
+        for unique in range(1, 401):
+            rig.send(unique, p.WRITE)
+        for unique in range(401, 601):
+            rig.send(unique, (p.READ, p.GETATTR)[unique % 2])
+            assert rig.take() == unique
+        lun.latency_ns = 0
+        assert sorted(rig.reply()[0] for _ in range(400)) == list(range(1, 401))
