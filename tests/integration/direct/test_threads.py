@@ -3,6 +3,7 @@
 import ctypes
 import errno
 import os
+import shutil
 import signal
 import subprocess
 import time
@@ -131,7 +132,13 @@ def test_the_guardian_answers_the_requests_that_the_threads_had(cluster, image):
     puppet(f"import mmap; f = os.open({str(image)!r}, os.O_RDONLY | os.O_DIRECT); page = mmap.mmap(-1, {PAGE})")
     for _ in range(3):
         puppet("os.preadv(f, [page], 0)")
+    (removed := image.with_suffix(".removed")).write_bytes(bytes(4 * SIZE))
+    puppet(f"g = os.open({str(removed)!r}, os.O_RDONLY); os.unlink({str(removed)!r}); os.fsync(g)")
+    # A descriptor in a closed socket ends without a FLUSH, for which its program would wait.
+    puppet("import socket; one, two = socket.socketpair(); socket.send_fds(one, [b'g'], [g]); os.close(g)")
+    free = shutil.disk_usage(image).free
     with python_stopped(server.pid):
+        puppet("two.close()")
         commands = [["stat", "-f", cluster.mount(1)]] * 5
         waiting = [subprocess.Popen(each, stderr=subprocess.PIPE, text=True) for each in commands]
         until(
@@ -143,6 +150,7 @@ def test_the_guardian_answers_the_requests_that_the_threads_had(cluster, image):
     assert all(os.strerror(errno.EIO) in each.communicate(timeout=60)[1] for each in waiting)
     cluster.end_puppets()
     cluster.server(1, other_than=server)
+    until(lambda: shutil.disk_usage(image).free > free + 3 * SIZE, "the space of the file whose RELEASE was queued")
 
 
 @contextmanager
@@ -169,6 +177,15 @@ def test_large_transfers_wait_for_their_turn_and_small_ones_pass_them(tmp_path):
         lun.latency_ns = 0
         assert sorted(rig.reply()[0] for _ in range(200)) == [*range(1, 101), *range(201, 301)]
         assert [rig.take() for _ in range(36)] == list(range(165, 201)), "a request was not looked up again"
+
+
+def test_small_transfers_do_not_keep_a_large_one_waiting(tmp_path):
+    with on_a_silent_lun(tmp_path / "lun", os.O_RDWR | os.O_DIRECT) as (rig, _):
+        for unique in range(1, 302):
+            rig.publish_all(FILE + unique)
+            rig.send(unique, p.READ, PAGE, DATA if unique == 301 else DATA // 2, file=FILE + unique)
+        rig.send(302, p.GETATTR)
+        assert (rig.take(), len(rig.threads.revoke(FILE + 301, 0, 2))) == (302, 1)
 
 
 @pytest.mark.parametrize("flags", [os.O_DIRECT, 0], ids=["transfers hang", "submissions hang"])

@@ -12,7 +12,7 @@ import pytest
 from corral.base.time import FOREVER
 from corral.fuse import protocol as p
 from corral.fuse.direct.table import MAY_FLUSH, MAY_WRITE
-from corral.fuse.direct.transfers import PAGE
+from corral.fuse.direct.transfers import PAGE, Transfers
 from corral.fuse.restart.ledger import STAMP
 from corral.gfs.disk.format import BLOCK
 from corral.ipc.page import marked
@@ -34,13 +34,16 @@ class Rig:
         for fd in (disk, self.requests, self.news):
             stack.callback(os.close, fd)
         self.memory = memoryview(mmap.mmap(-1, slots * (PAGE + DATA), flags=mmap.MAP_PRIVATE))
-        self.rows, self.lease = array("Q", [0] * (slots + 1)), array("Q", [marked(FOREVER, MARK)])
+        self.rows, self.lease = array("Q", [0, 0] * (slots + 1)), array("Q", [marked(FOREVER, MARK)])
         self.arguments = {
             "memory": self.memory, "first": 0, "large": 2, "stamp": bytearray(STAMP), "rows": self.rows,
             "lease": self.lease, "mark": MARK, "fuse": fuse.fileno(), "disk": disk, "requests": self.requests,
             "news": self.news, "parallel": 4, "polls": True,
         }  # fmt: skip
         try:
+            memory, stamp = memoryview(mmap.mmap(-1, 2 * PAGE)), memoryview(bytearray(STAMP))
+            self.calls = self.arguments["calls"] = Transfers(memory, 1, -1, disk, self.news, stamp)
+            stack.callback(self.calls.close)
             self.threads = make(**self.arguments)
         except OSError as error:
             pytest.skip(f"this kernel has no asynchronous I/O: {error}")
@@ -80,9 +83,9 @@ class Rig:
 
     def give_back(self, index):
         unique = p.HEADER.unpack_from(self.memory, index * (PAGE + DATA) + PAGE - p.HEADER_BUFFER)[2]
-        assert self.rows[index] == unique, "FUSE-13"
+        assert self.rows[2 * index] == unique, "FUSE-13"
         self.threads.give_back(index)
-        assert self.rows[-1] == unique, "FUSE-13"
+        assert self.rows[-2] == unique, "FUSE-13"
         return unique
 
 

@@ -101,6 +101,21 @@ def test_a_failed_transfer_stays_under_way_and_stops_all_replies_until_python_ha
         assert rig.reply()[0] == 3
 
 
+def test_no_flush_is_answered_beside_an_error_that_the_loop_has_not_taken(rigged):
+    with rigged(flags=os.O_RDWR | os.O_DIRECT) as rig:
+        rig.publish_all()
+        rig.calls.prepare_unit(0, 1, 1, False)
+        rig.calls.submit([0], True)
+        rig.wait(rig.news)
+        rig.send(1, p.FSYNC)
+        ready = rig.wait(rig.requests, rig.kernel)
+        if rig.calls.collect() != [(0, -errno.EINVAL)]:
+            pytest.skip("this filesystem takes direct reads of any alignment")
+        assert (ready, rig.take()) == ([rig.requests], 1)
+        rig.send(2, p.FSYNC)
+        assert rig.reply()[0] == 2
+
+
 def test_other_requests_keep_their_order_when_the_slots_are_full_and_after_a_stop(rigged):
     with rigged(slots=5) as rig:
         for unique in range(1, 31):
@@ -110,7 +125,7 @@ def test_other_requests_keep_their_order_when_the_slots_are_full_and_after_a_sto
         begun, passed = rig.threads.progress()
         assert passed == 10 <= begun <= 15
         assert [rig.take() for _ in range(begun - passed)] == list(range(11, begun + 1))
-        assert (rig.threads.take(), any(rig.rows[:-1])) == (None, False)
+        assert (rig.threads.take(), any(rig.rows[:-2])) == (None, False)
         rig.threads.start()
         assert [rig.take() for _ in range(begun, 30)] == list(range(begun + 1, 31))
 

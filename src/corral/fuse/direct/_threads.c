@@ -18,6 +18,7 @@ typedef struct {
     struct server server;
     Py_buffer memory, stamp, rows, lease;
     Py_ssize_t first;
+    PyObject *calls; /* These are the system calls of the loop, which must stay open while the threads run. */
 } Threads;
 
 /* Tuples of numbers, which are collected under the mutex and become a list after it. */
@@ -213,10 +214,12 @@ static PyObject *take(Threads *self, PyObject *Py_UNUSED(nothing))
     lock(server);
     struct slot *slot = pop(&server->queued);
     int error = server->error, has_written = !TAILQ_EMPTY(&server->written_files);
-    if (slot)
+    if (slot) {
         slot->is_lent = 1;
-    else if (!error)
+        server->queued_bytes -= slot->length;
+    } else if (!error) {
         clear_bell(&server->requests);
+    }
     unlock(server);
     if (slot)
         return Py_BuildValue("LIN", index_of(self, slot), slot->length, PyBool_FromLong(has_written));
@@ -461,6 +464,7 @@ static void free_threads(Threads *self)
     PyBuffer_Release(&self->stamp);
     PyBuffer_Release(&self->rows);
     PyBuffer_Release(&self->lease);
+    Py_XDECREF(self->calls);
     Py_TYPE(self)->tp_free(self);
 }
 
@@ -511,22 +515,35 @@ static int open_server(Threads *self, size_t large_count)
     return 0;
 }
 
+static int watch_loop(Threads *self, PyObject *calls)
+{
+    PyObject *context = PyObject_CallMethod(calls, "context", NULL);
+
+    self->calls = Py_NewRef(calls);
+    self->server.ring_of_loop = context ? PyLong_AsVoidPtr(context) : NULL;
+    Py_XDECREF(context);
+    if (!self->server.ring_of_loop && !PyErr_Occurred())
+        PyErr_SetString(PyExc_ValueError, "the system calls of the loop are closed");
+    return self->server.ring_of_loop ? 0 : -1;
+}
+
 static PyObject *new_threads(PyTypeObject *type, PyObject *arguments, PyObject *keywords)
 {
-    static char *names[] = {"memory", "first", "large", "stamp", "rows",     "lease", "mark",
-                            "fuse",   "disk",  "requests", "news", "parallel", "polls", NULL};
+    static char *names[] = {"memory", "first",    "large", "stamp",    "rows",  "lease", "mark", "fuse",
+                            "disk",   "requests", "news",  "parallel", "polls", "calls", NULL};
     Threads *self = (Threads *)type->tp_alloc(type, 0);
     if (!self)
         return NULL;
     struct server *server = &self->server;
     unsigned large, mark;
+    PyObject *calls;
 
     prepare_server(server);
-    if (!PyArg_ParseTupleAndKeywords(arguments, keywords, "w*nIw*w*y*Iiiiiip", names, &self->memory, &self->first,
+    if (!PyArg_ParseTupleAndKeywords(arguments, keywords, "w*nIw*w*y*IiiiiipO", names, &self->memory, &self->first,
                                      &large, &self->stamp, &self->rows, &self->lease, &mark, &server->fuse,
                                      &server->disk, &server->requests.fd, &server->news.fd, &server->parallel,
-                                     &server->may_poll) ||
-        open_server(self, large) != 0) {
+                                     &server->may_poll, &calls) ||
+        watch_loop(self, calls) != 0 || open_server(self, large) != 0) {
         Py_DECREF(self);
         return NULL;
     }

@@ -191,6 +191,11 @@ static PyObject *reply(Transfers *self, PyObject *const *arguments, Py_ssize_t c
     return PyBool_FromLong(is_sent);
 }
 
+static PyObject *context(Transfers *self, PyObject *Py_UNUSED(nothing))
+{
+    return PyLong_FromVoidPtr(self->ring);
+}
+
 static void destroy_context(Transfers *self)
 {
     struct ring *ring = self->ring;
@@ -258,6 +263,7 @@ static PyMethodDef methods[] = {
     METHOD("submit", submit, METH_FASTCALL),
     METHOD("collect", collect, METH_NOARGS),
     METHOD("reply", reply, METH_FASTCALL),
+    METHOD("context", context, METH_NOARGS),
     METHOD("close", close_transfers, METH_NOARGS),
     {0},
 };

@@ -13,7 +13,7 @@
 #define STAMP 16 /* This is the same as in ledger.py. */
 
 /* These are the opcodes and flags of FUSE, as in protocol.py. */
-enum { READ = 15, WRITE = 16, FSYNC = 20 };
+enum { READ = 15, WRITE = 16, RELEASE = 18, FSYNC = 20, RELEASEDIR = 29 };
 enum { WRITE_CACHE = 1 << 0, READ_LOCK_OWNER = 1 << 1, FSYNC_DATA_ONLY = 1 << 0 };
 
 /* A request is a fuse_in_header with a fuse_read_in or a fuse_write_in. The data follows it. */

@@ -113,7 +113,7 @@ class DirectLoop:
         self._hitters: Final = session.hitters
         self._written = self._durable = 0  # These are the result of `count_writes` on a mount without the threads.
         self._ahead: Table | None = None  # This is `table` while the threads read the connection.
-        self._is_failing = False  # The watch has not got all errors of a batch yet.
+        self._doubts_left = 0  # After an error of the disk, the threads serve no flush for so many renewals.
         self._may_start = True  # The threads have not failed to start.
         self._is_open = False
         self._is_closed = False
@@ -163,6 +163,7 @@ class DirectLoop:
             self._calls, self._is_open = calls, True
             if (threads := self._pump.open_threads(self._take_news)) is not None:
                 self.table = self._grants.table = Table(threads, self._grants, self._adopt)
+                self._disk.failing = self._doubt_disk
                 self._slots.extend([_Slot(index) for index in range(SLOTS, SLOTS + THREAD_SLOTS)])
         return self._is_open
 
@@ -188,10 +189,22 @@ class DirectLoop:
     def permit_threads(self) -> None:
         """Passes the conditions of FUSE-12 to the threads. Whatever makes one of them stricter must call this."""
         if self._ahead is not None:
-            may_reply = not self._is_failing and not self.off_because and self._session.may_reply()
+            may_reply = not self.off_because and self._session.may_reply()
             clearance = self._clearance(writes=False) if may_reply else 0
             until = self._grants.owned_until() if self._device.may_write() and self._clearance(writes=True) else 0
-            self._ahead.threads.permit(clearance, until, self._disk.can_flush, self._sector)
+            self._ahead.threads.permit(clearance, until, self._disk.can_flush and not self._doubts_left, self._sector)
+
+    def renew_threads(self) -> None:
+        """Calls `permit_threads` from a timer. After three such calls, the watch knows of an earlier error."""
+        if self._doubts_left:
+            self._doubts_left -= 1
+        self.permit_threads()
+
+    def _doubt_disk(self) -> None:
+        """Stops the flushes of the threads before the watch learns of an error (DISK-3). Any thread may call this."""
+        self._doubts_left = 3
+        if self.table is not None:
+            self.table.threads.permit(0, 0, False, SECTOR)
 
     def stop_threads(self) -> None:
         """Takes the connection and all transfers back from the threads. `serve_queued` must follow before the session
@@ -258,7 +271,7 @@ class DirectLoop:
 
     def _take_news(self) -> None:
         assert self.table is not None
-        if results := self.table.take_results():
+        if results := self.table.take_results() + self._calls.collect():
             self.completed(results)
             self.permit_threads()
 
@@ -415,11 +428,11 @@ class DirectLoop:
 
     def completed(self, results: Results) -> None:
         """Answers the transfers that have ended."""
+        if self.flushing and self.table is not None:
+            results = results + self.table.take_results()
         for index, result in results:  # Errors come first, because they can void a flush of the same batch.
             if result < 0 and -result not in _NOT_BEGUN:
-                self._is_failing = True
                 self._fail(self._slots[index], OSError(-result, os.strerror(-result)))
-        self._is_failing = False
         clearance = self._clearance(writes=False) if not self._is_closed and self._session.may_reply() else 0
         again: list[_Slot] = []
         units: list[_Slot] = []
@@ -532,7 +545,9 @@ class DirectLoop:
         return not slot.waits and not self._is_closed
 
     def _fail(self, slot: _Slot, error: OSError) -> None:
-        if slot.opcode == p.FSYNC or (slot.is_durable and error.errno != errno.ENOSPC):
+        self._doubt_disk()
+        syncs_image = slot.is_durable and not self._disk.is_device and error.errno != errno.ENOSPC
+        if slot.opcode == p.FSYNC or syncs_image:  # The kernel reports the error of a sync only once.
             self._disk.flush_failed(error)
         if self._watch is not None:
             self._watch.note_failure(error)

@@ -38,6 +38,9 @@ class Calls(Protocol):
     def reply(self, index: int, error: int) -> bool:
         """Answers the request in a slot. Returns False if its caller or the connection has ended."""
 
+    def context(self) -> int:
+        """Returns the address of the kernel's ring of results, in which the direct threads look for errors."""
+
     def close(self) -> None: ...
 
 
@@ -86,6 +89,8 @@ class Counters(Protocol):
 
 class DirectDisk(Protocol):
     """The disk below all layers of the mount (real/disk/device.py)."""
+
+    failing: Callable[[], None]
 
     @property
     def is_device(self) -> bool: ...

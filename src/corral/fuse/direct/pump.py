@@ -13,7 +13,7 @@ from typing import Final, NamedTuple, TypeAlias, final
 from corral.fuse import protocol as p
 from corral.fuse.device import FuseDevice
 from corral.fuse.direct import transfers
-from corral.fuse.direct.loop import LARGE_SLOTS, SECTOR, SLOTS, SMALL, THREAD_SLOTS
+from corral.fuse.direct.loop import LARGE_SLOTS, SLOTS, SMALL, THREAD_SLOTS
 from corral.fuse.direct.parts import Calls
 from corral.fuse.direct.table import Results, Threads
 from corral.fuse.direct.transfers import PAGE
@@ -137,14 +137,13 @@ class RealPump:
             self._news = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
             threads = self._threads = setup.make(
                 memory=self._memory[SLOTS * self._room :], first=SLOTS, large=LARGE_SLOTS,
-                stamp=self._fuse.stamps[-STAMP:], rows=setup.ledger.requests.reserve(THREAD_SLOTS + 1),
+                stamp=self._fuse.stamps[-STAMP:], rows=setup.ledger.requests.reserve(2 * THREAD_SLOTS + 2),
                 lease=lease, mark=mark, fuse=self._fuse.fd, disk=self._disk_fd, requests=self.queue_fd, news=self._news,
-                parallel=len(os.sched_getaffinity(0)) // 2, polls=self._polling.enabled,
+                parallel=len(os.sched_getaffinity(0)) // 2, polls=self._polling.enabled, calls=self._calls,
             )  # fmt: skip
         except OSError as error:
             self._give_up_threads(f"a limit such as fs.aio-max-nr is reached ({error.strerror})")
             return None
-        self._disk.flushes_fail = lambda: threads.permit(0, 0, False, SECTOR)
         self._loop.add_reader(self._news, has_news)
         return threads
 

@@ -27,11 +27,13 @@
 #define SMALL (64 << 10)        /* These three are the same as in loop.py and grants.py. */
 #define BYTES_MAX (16 << 20)
 #define WEIGHT_MAX (8 << 20)
+#define QUEUED_MAX (128 << 20)  /* While so many bytes wait for Python, no request is read. */
 #define LARGE_MAX 64            /* So many slots keep all their memory. */
 #define HANDLES_MAX 64          /* The loop serves further open files of one image. */
 #define CHAINS 1021
 #define BUCKETS 104             /* This is the same as in base/latency.py. */
 #define LEASE_MARK 0xfffff      /* This is the same as MARK in ipc/page.py. */
+#define RELEASING ((uint64_t)1 << 62) /* This is the same as in ledger.py. */
 #define NUMBER_MASK (((uint64_t)1 << 48) - 1) /* This is the same as INO_MASK in api/gfs.py. */
 
 #define MILLISECOND INT64_C(1000000)
@@ -80,6 +82,11 @@ struct slot {
     TAILQ_ENTRY(slot) in_list, in_file;
 };
 
+/* The kernel does not repeat a RELEASE, so the guardian needs its handle. */
+struct rows {
+    volatile uint64_t unique, releasing;
+};
+
 /* An eventfd for Python. It is written after the mutex is given up, because Python then needs that at once. */
 struct bell {
     int fd, is_set, is_due;
@@ -95,14 +102,14 @@ struct server {
     pthread_mutex_t mutex;
     pthread_cond_t changed;
     int fuse, disk, wake, epoll;
-    struct ring *ring;
+    struct ring *ring, *ring_of_loop;
     struct bell requests, news;
 
     struct slot *slots;
-    size_t count, room, large_count, used, payload, used_peak, payload_peak, on_disk, bytes, flushing;
+    size_t count, room, large_count, used, payload, queued_bytes, used_peak, payload_peak, on_disk, bytes, flushing;
     struct slots large, small, queued, ready, results;
     void *stamp;
-    uint64_t *rows; /* The ledger has a row for each slot, and one for the request that Python has given back last. */
+    struct rows *rows; /* The ledger has these for each slot, and for the request that Python has given back last. */
 
     LIST_HEAD(, file) chains[CHAINS];
     struct files turns, used_files, written_files;
@@ -219,7 +226,7 @@ static void free_slot(struct server *server, struct slot *slot)
             lock(server);
         }
     }
-    __atomic_store_n(&server->rows[slot - server->slots], 0, __ATOMIC_RELEASE);
+    server->rows[slot - server->slots] = (struct rows){0};
     server->used--;
     server->payload -= slot->length;
     put_free(server, slot);
@@ -230,6 +237,7 @@ static void free_slot(struct server *server, struct slot *slot)
 
 static void queue_for_python(struct server *server, struct slot *slot)
 {
+    server->queued_bytes += slot->length;
     slot->serial = server->received - 1;
     TAILQ_INSERT_TAIL(&server->queued, slot, in_list);
     set_bell(&server->requests);
@@ -260,6 +268,17 @@ static int needs_flush(const struct slot *slot)
     return slot->opcode == FSYNC || slot->is_durable;
 }
 
+/* Returns whether a transfer of the loop has failed, and Python has not taken its result yet (DISK-3). */
+static int has_unseen_error(const struct ring *ring)
+{
+    unsigned head = __atomic_load_n(&ring->head, __ATOMIC_ACQUIRE), tail = __atomic_load_n(&ring->tail, __ATOMIC_ACQUIRE);
+
+    for (; head != tail; head = (head + 1) % ring->count)
+        if (ring->events[head].res < 0 && ring->events[head].res != -EAGAIN)
+            return 1;
+    return 0;
+}
+
 /* FUSE-12. corrald can end the lease at any time, so its word is read anew. */
 static int may_reply(const struct server *server, const struct slot *slot, int64_t now)
 {
@@ -268,7 +287,9 @@ static int may_reply(const struct server *server, const struct slot *slot, int64
         if ((until & LEASE_MARK) != server->lease_mark || (uint64_t)now >= until)
             return 0;
     }
-    return slot->clearance && slot->clearance == server->clearance && (server->can_flush || !needs_flush(slot));
+    if (needs_flush(slot) && (!server->can_flush || has_unseen_error(server->ring_of_loop)))
+        return 0;
+    return slot->clearance && slot->clearance == server->clearance;
 }
 
 static int may_submit(const struct server *server, const struct slot *slot, int64_t now)
@@ -309,7 +330,7 @@ static void begin_transfer(struct server *server, struct file *file, struct slot
     slot->file = file;
     file->weight += MAX(slot->size, SMALL);
     server->on_disk++;
-    server->bytes += slot->size;
+    server->bytes += slot->size > SMALL ? slot->size : 0;
     server->flushing += slot->opcode == FSYNC;
     TAILQ_INSERT_TAIL(&file->under_way, slot, in_file);
     TAILQ_INSERT_TAIL(&server->ready, slot, in_list);
@@ -374,7 +395,9 @@ static void dispatch(struct server *server, struct slot *slot, size_t length)
 {
     const struct request *request = request_in(slot);
 
-    server->rows[slot - server->slots] = request->unique; /* FUSE-13: the next request overwrites the stamp. */
+    /* FUSE-13: the next request overwrites the stamp. */
+    int releases = request->opcode == RELEASE || request->opcode == RELEASEDIR;
+    server->rows[slot - server->slots] = (struct rows){request->unique, releases ? RELEASING | request->handle : 0};
     server->received++;
     server->used++;
     server->payload += length;
@@ -401,7 +424,7 @@ static int receive(struct server *server)
         server->reads_again = server->is_receiving;
         if (server->is_receiving || !server->may_read)
             return 0;
-        server->is_full = server->used == server->count;
+        server->is_full = server->used == server->count || server->queued_bytes >= QUEUED_MAX;
         if (server->is_full)
             return 0;
         struct slot *slot = pop(TAILQ_EMPTY(&server->large) ? &server->small : &server->large);
@@ -432,7 +455,7 @@ static void end_transfer(struct server *server, struct slot *slot, int64_t resul
 {
     slot->result = result;
     server->on_disk--;
-    server->bytes -= slot->size;
+    server->bytes -= slot->size > SMALL ? slot->size : 0;
     server->flushing -= slot->opcode == FSYNC;
     if (result < 0 && result != -EAGAIN) { /* The disk may have lost its cache, so Python decides about all replies. */
         server->has_failure = 1;
@@ -461,7 +484,7 @@ static long submit(struct server *server)
 
     for (int64_t now = now_ns(); count < BATCH_MAX && can_submit(server);) {
         struct slot *slot = pop(&server->ready);
-        if (may_submit(server, slot, now)) {
+        if (slot->file && may_submit(server, slot, now)) {
             batch[count++] = &slot->control;
         } else {
             end_transfer(server, slot, -EAGAIN);

@@ -125,5 +125,8 @@ class Transfers:
             return False
         return True
 
+    def context(self) -> int:
+        return self._queue.context
+
     def close(self) -> None:
         self._queue.close()

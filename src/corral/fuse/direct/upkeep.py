@@ -30,7 +30,7 @@ class Upkeep:
         self.is_running = direct.has_grants
         if self.is_running:
             self._loop.call_later(INTERVAL_S, self.run)
-            direct.permit_threads()
+            direct.renew_threads()
         else:
             direct.stop_threads()
             direct.serve_queued()

@@ -50,6 +50,7 @@ CLONING: Final = 1 << 36  # A copy into it clones the whole source.
 CLONED: Final = 1 << 37  # Such a copy has succeeded.
 FLAGS: Final = DIRECTORY - 1
 
+RELEASING: Final = 1 << 62  # This is added to a handle whose RELEASE waits in the queue of the direct threads.
 CLOSED: Final = 1 << 61  # This is added to the transaction of a changed file when a writer has closed it.
 DETOUR: Final = 1 << 60  # This is added to the inode number of a file through which paths may lead wrongly.
 REPORTED: Final = 1 << 59  # This is added to the inode number of a file whose sync has reported a detour.
@@ -208,6 +209,12 @@ class Ledger:
         """Yields the numbers of all requests that may be unanswered. The kernel uses no number twice."""
         yield from self.requests.at
         yield from filter(None, self.stamps.cast("Q")[1::2].tolist())
+
+    def release_queued(self) -> None:
+        """Removes the open files whose RELEASE a dead process has read, but not served."""
+        for key in [key for key in self.requests.at if key & RELEASING]:
+            self.handles.remove(key ^ RELEASING)
+            self.requests.remove(key)
 
     def forget(self, node: int, lookups: int) -> None:
         row = self.nodes.get(node)

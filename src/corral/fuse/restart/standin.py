@@ -56,6 +56,7 @@ class StandIn:
         ledger = self._ledger
         # This comes before the first error, because a program that gets one may close its files and go on.
         await self._count_losses()
+        ledger.release_queued()
         if has_crashed:
             self.fail_unanswered()
         ledger.requests.clear()

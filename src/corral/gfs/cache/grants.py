@@ -172,10 +172,11 @@ class Grant:
                 self.table.revoke(self, (offset - offset % PART) // BLOCK, (end + -end % PART) // BLOCK)
 
     def stop_writes(self) -> None:
-        """Sends the next write to the filesystem."""
+        """Sends the next write to the filesystem. The earlier ones have their times afterwards."""
         self.is_writable = self.needs_times = False
         if self.table is not None:
             self.table.update(self)
+            self.table.note_writes()
 
     def require_commit(self) -> None:
         """Notes that an fdatasync needs more than a flush from now on."""

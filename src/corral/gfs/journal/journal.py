@@ -253,6 +253,11 @@ class Journal:
         return self.running.number if self.running else self.running.number - 1
 
     @property
+    def is_overfull(self) -> bool:
+        """True if not even a dinode may be added by a caller that cannot wait for room."""
+        return len(self.running.metas) + self.running.reserved >= self.limit + self.step_max
+
+    @property
     def all_durable(self) -> bool:
         """True if every change up to now is durable, file data included."""
         return self.durable >= self.running.number - 1 and not self.running

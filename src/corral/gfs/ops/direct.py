@@ -115,7 +115,7 @@ class Direct:
         """Sets the times of a file whose grant has allowed a write. That needs no hold and no gate, because a demotion
         and a freeze withdraw the grant first."""
         volume = self._volume
-        if volume.must_throttle:
+        if volume.refusal is not None or volume.journal.is_overfull:
             return False
         inode = volume.inodes.by_number[number]
         inode.mtime_ns = inode.ctime_ns = volume.world.wall_ns()

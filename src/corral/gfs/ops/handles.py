@@ -62,6 +62,8 @@ class Handles:
         if not flags & O_DIRECT:
             inode.paged_writers += writable
             inode.pages_used += 1
+            if writable and inode.grant is not None:
+                inode.grant.stop_writes()
         return Opened(self._number(handle), direct=direct, keep=not direct)
 
     def add_directory(self, inode: Inode, flags: int) -> Opened:

@@ -64,6 +64,7 @@ class Queue:
         self._context: Final = ctypes.c_ulong(0)
         if _syscall(setup, ctypes.c_long(slots), ctypes.byref(self._context)) != 0:
             raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+        self.context: Final = self._context.value
         self._memory: Final = memory
         self._address: Final = address_of(memory)
         self._iocbs: Final = bytearray(slots * _IOCB_SIZE)

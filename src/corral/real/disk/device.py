@@ -120,8 +120,8 @@ class RealDisk:
         self._closed = False
         self.closed: Callable[[], None] = _no_listener
         """Called when the file is closed, so that no transfer is under way and none can begin."""
-        self.flushes_fail: Callable[[], None] = _no_listener
-        """Called in any thread when `can_flush` becomes False."""
+        self.failing: Callable[[], None] = _no_listener
+        """Called at once, in any thread, when a transfer or a flush has failed."""
         self._failed: OSError | None = None  # error of a flush or of a cancelled write: from then on every flush fails
 
     @property
@@ -159,7 +159,7 @@ class RealDisk:
         """Records a failed flush. The kernel may have dropped the pages that it could not write, and the next flush
         would succeed without them."""
         self._failed = failed = OSError(error.errno, f"{self.path}: flush failed: {error.strerror}")
-        self.flushes_fail()
+        self.failing()
         return failed
 
     def take_back(self) -> None:
@@ -294,7 +294,6 @@ class RealDisk:
         if isinstance(error, OSError):
             self._lost_write = True
             self._failed = self._failed or error
-            self.flushes_fail()
 
     def _close(self) -> None:
         if self._reads is not None:
@@ -395,6 +394,7 @@ class RealDisk:
         return True
 
     def _error(self, what: str, length: int, offset: int, error: OSError) -> OSError:
+        self.failing()
         return OSError(error.errno, f"{self.path}: {what} of {length} bytes at {offset} failed: {error.strerror}")
 
 

@@ -120,6 +120,20 @@ def test_a_write_after_a_pause_stays_on_the_direct_path_and_gets_its_time_and_it
     assert (pump.loop.writes, pump.loop.by_threads) == (2, threads)
 
 
+def test_the_threads_serve_no_flush_until_the_watch_can_know_of_an_error():
+    m = Mounted()
+    _, handle, _ = image(m)
+    m.sync()
+    pump, flushes = SimulatedPump(m.world, m.fs, threads=True), []
+    m.run(pump.call(p.FSYNC, handle))
+    pump.failing()
+    for _ in range(4):
+        assert m.run(pump.call(p.FSYNC, handle)) is None
+        flushes.append(len(pump.threads.take_usage()[0]))
+        pump.loop.renew_threads()
+    assert flushes == [0, 0, 0, 1]
+
+
 def test_the_threads_leave_the_first_write_after_a_stat_to_the_filesystem():
     m = Mounted()
     _, handle, _ = image(m)
