@@ -24,11 +24,11 @@ from corral.base.errors import ClusterError
 from corral.base.version import VERSION
 from corral.fuse.ioctl import cloning
 from corral.ipc.answers import NODE_STATE
-from tests.integration.guests import MIB, Guest
 from tests.released import stored
 from tests.released.mixed import DETECT, NODES, Cluster
 from tests.released.version import NEWEST, PRESENT, V0_2, Version
 from tests.support import proxmox
+from tests.support.real.directio import MIB, Guest
 from tests.support.real.stories import give_up, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.fuse]

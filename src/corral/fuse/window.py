@@ -16,7 +16,7 @@ for a request that the kernel holds back. So while a notification is stalled, th
 do the first FROZEN_MAX bytes of writes that wait for a thaw (session.py), because reads and the thaw must pass them.
 
 Invariant FUSE-10: unless a notification is stalled or the filesystem is frozen, the data of the waiting writes exceeds
-its bound by one request at most. That is PAYLOAD_MAX, or WINDOW and one full request for each place of the depth.
+its bound by one request at most. That is PAYLOAD_MAX, and one full request for each place of the depth.
 """
 
 from collections.abc import Callable
@@ -98,7 +98,7 @@ class TransferWindow:
 
     def adjust(self) -> None:
         most = self._limits.max_background
-        bound = max(PAYLOAD_MAX, WINDOW + self.depth * self._limits.max_write)
+        bound = PAYLOAD_MAX + self.depth * self._limits.max_write
         if bound > self._payload_max or self.payload <= WINDOW:  # The writes of a former depth may still wait.
             self._payload_max = bound
         wanted = len(self.transfers) + (WINDOW - self._cost) // self._limits.max_write

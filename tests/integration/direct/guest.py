@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from tests.integration import guests
 from tests.integration.direct.model import SECTOR, SIZE, now, stamped
-from tests.integration.guests import EVENT, MIB, PAGE, libc
+from tests.support.real.directio import EVENT, MIB, PAGE, libc
 from tests.support.real.stories import TIMEOUT, until
 
 IOCB = struct.Struct("=Q4xiHhIQQq24x")  # This is `guests.IOCB` with the flags of pwritev2 as its second field.

@@ -25,10 +25,10 @@ from corral.fuse.mounting import unmount
 from corral.gfs.disk import format as fmt
 from corral.mount import images
 from tests.integration.fuse_support import ROOT_DIRECTORY
-from tests.integration.guests import MIB, PUNCH_HOLE, fallocate
 from tests.integration.localdisk import loop_device
 from tests.support.engines.gfs.crash import crash_image
 from tests.support.models.memfs import MemoryFilesystem
+from tests.support.real.directio import MIB, PUNCH_HOLE, fallocate
 
 SIZE = 64 << 20
 # An entry has its time, an offset and a length. A flush has no length, and as its offset the entries that it covers.

@@ -19,8 +19,8 @@ from tests.integration.commands import command
 from tests.integration.direct.guest import Guest
 from tests.integration.direct.lun import recording_lun
 from tests.integration.direct.model import SIZE, History, Violation, now, stamped
-from tests.integration.guests import MIB, PAGE, PUNCH_HOLE, fallocate, opened
 from tests.support.engines.gfs.crash import survey
+from tests.support.real.directio import MIB, PAGE, PUNCH_HOLE, fallocate, opened
 from tests.support.real.stories import cluster_on
 
 NODES = (1, 2)

@@ -17,8 +17,8 @@ from corral.base.time import SECOND
 from corral.fuse import protocol as p
 from corral.fuse.direct.pump import compiled_threads
 from tests.integration.fuse_support import needs_fuse
-from tests.integration.guests import MIB, PAGE, Guest, opened, read_direct, write_direct
 from tests.integration.puppets import Staying
+from tests.support.real.directio import MIB, PAGE, Guest, opened, read_direct, write_direct
 from tests.support.real.slowlun import slow_lun
 from tests.support.real.stories import until
 from tests.support.real.threads_rig import BLOCKS, DATA, FILE, Rig

@@ -15,7 +15,7 @@ from corral import sync
 from corral.fuse.ioctl import cloning
 from tests.integration.commands import command
 from tests.integration.fuse_support import needs_fuse
-from tests.integration.guests import MIB, PAGE, opened, write_direct
+from tests.support.real.directio import MIB, PAGE, opened, write_direct
 from tests.support.real.stories import Mounted
 
 pytestmark = [*needs_fuse, pytest.mark.root, pytest.mark.slow]

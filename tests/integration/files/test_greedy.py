@@ -16,7 +16,7 @@ from corral.fuse.window import WINDOW
 from corral.mount import servers
 from corral.real.disk import aio
 from tests.integration.fuse_support import needs_fuse
-from tests.integration.guests import read_direct
+from tests.support.real.directio import read_direct
 from tests.support.real.stories import Mounted, calm_cluster
 
 pytestmark = [*needs_fuse, pytest.mark.root]

@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 
 from tests.integration.fuse_support import needs_fuse
-from tests.integration.guests import (
+from tests.support.real.directio import (
     MIB,
     PAGE,
     PUNCH_HOLE,
