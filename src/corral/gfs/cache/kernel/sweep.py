@@ -22,8 +22,8 @@ from corral.base.world import Timer, World
 from corral.gfs.disk.format import BLOCK
 
 PAGE: Final[int] = max(BLOCK, PAGESIZE)  # A request locks whole pages, which have 64 KiB on some processors.
-STEPS: Final = 64  # the number of ranges of a large file
-GROWTH: Final = 4  # each range is this factor larger until a request comes, so an idle file takes few notifications
+STEPS: Final = 64  # A sweep divides a file into at most so many ranges.
+GROWTH: Final = 4  # After a range without a request, the next one is so many times as long.
 STEP_MIN: Final = 16 * BLOCK
 END: Final = 1 << 62  # the kernel may have pages behind the end of the file
 STALL: Final = 5 * MILLISECOND  # after this time a notification may be waiting for a request that is held back
@@ -54,7 +54,7 @@ class Sweep:
         self._ino: Final = ino
         self._refilled: list[Range] = []  # the ranges of the requests that may have left pages
         self._held: list[tuple[Range, Any]] = []  # requests with their futures
-        self._busy = False
+        self._busy = False  # A request has come or was released during the present range.
         self._timer: Timer | None = None
 
     async def admit(self, offset: int, size: int) -> None:
@@ -69,7 +69,11 @@ class Sweep:
         step = least = max(STEP_MIN, _rounded_up(size // STEPS))
         at, known = 0, True
         while at < END:
-            end = at + step if at + step < size else END
+            # A program that is released into a long range could stall its notification again and again.
+            ahead = [pages.first for pages, _ in self._held if pages.end > at]
+            end = max(at + least, min([at + step, *ahead]))
+            end = end if end < size else END
+            self._busy = any(first < end for first in ahead)
             known = await self._invalidate(Range(at, end)) and known
             at, step = end, least if self._busy else step * GROWTH
         while self._refilled:
