@@ -10,14 +10,14 @@ from collections import Counter
 from contextlib import suppress
 from typing import NamedTuple
 
-from tests.integration import guests
 from tests.integration.direct.model import SECTOR, SIZE, now, stamped
+from tests.support.real import directio
 from tests.support.real.directio import EVENT, MIB, PAGE, libc
 from tests.support.real.stories import TIMEOUT, until
 
-IOCB = struct.Struct("=Q4xiHhIQQq24x")  # This is `guests.IOCB` with the flags of pwritev2 as its second field.
+IOCB = struct.Struct("=Q4xiHhIQQq24x")  # This is `directio.IOCB` with the flags of pwritev2 as its second field.
 OPERATIONS = {"read": 0, "write": 1, "dsync": 1, "flush": 3}
-MODES = {"punch": guests.PUNCH_HOLE, "zero": guests.ZERO_RANGE}
+MODES = {"punch": directio.PUNCH_HOLE, "zero": directio.ZERO_RANGE}
 STROLL_S = 0.02  # A guest that has reached its goal pauses before each request, so that a long trouble costs little.
 
 
@@ -52,7 +52,7 @@ class Guest:
         until(lambda: self.ended >= half, f"the guest of {self.history.name} to go on")
 
     def run(self):
-        assert libc.syscall(guests.SETUP, ctypes.c_long(self.habit.depth), ctypes.byref(self._context)) == 0
+        assert libc.syscall(directio.SETUP, ctypes.c_long(self.habit.depth), ctypes.byref(self._context)) == 0
         while not self.ending.is_set():
             self._begin()
             self._collect(least=int(len(self._flying) == self.habit.depth))
@@ -60,7 +60,7 @@ class Guest:
                 time.sleep(STROLL_S)
         while self._flying:
             self._collect(least=1)
-        libc.syscall(guests.DESTROY, self._context)
+        libc.syscall(directio.DESTROY, self._context)
         with suppress(OSError):  # The mount may be dead.
             os.close(self.fd)
 
@@ -80,13 +80,13 @@ class Guest:
         where = (0, 0, 0) if kind == "flush" else (ctypes.addressof(ctypes.c_char.from_buffer(buffer)), length, offset)
         request = IOCB.pack(self.begun, os.RWF_DSYNC * (kind == "dsync"), OPERATIONS[kind], 0, self.fd, *where)
         self._flying[self.begun] = kind, offset, buffer, write, now()
-        if libc.syscall(guests.SUBMIT, self._context, ctypes.c_long(1), ctypes.byref(ctypes.c_char_p(request))) != 1:
+        if libc.syscall(directio.SUBMIT, self._context, ctypes.c_long(1), ctypes.byref(ctypes.c_char_p(request))) != 1:
             self._end(self.begun, -ctypes.get_errno())
 
     def _clear(self, mode, offset, length):
         write = self.history.begin(offset, bytes(length))
         try:
-            guests.fallocate(self.fd, mode, offset, length)
+            directio.fallocate(self.fd, mode, offset, length)
             write.ended = now()
         except OSError as error:
             self.errors[error.errno] += 1
@@ -95,7 +95,7 @@ class Guest:
     def _collect(self, least):
         most, long = self.habit.depth, ctypes.c_long
         events, limit = ctypes.create_string_buffer(most * EVENT.size), struct.pack("=qq", int(TIMEOUT), 0)
-        count = libc.syscall(guests.EVENTS, self._context, long(least), long(most), events, limit)
+        count = libc.syscall(directio.EVENTS, self._context, long(least), long(most), events, limit)
         assert count or not least, f"a request to {self.history.name} has no answer"
         for index in range(count):
             self._end(*EVENT.unpack_from(events, index * EVENT.size))
