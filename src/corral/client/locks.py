@@ -4,13 +4,13 @@ import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Final, final
+from typing import Final, Protocol, final
 
 from corral.api.dlm import IV, Completion, LockWaits, Request
 from corral.api.lockbackend import Blocking, Completed
 from corral.base.errors import Busy, ClusterError, LockLost
 from corral.base.time import Instant
-from corral.base.world import World
+from corral.base.world import Connection, World
 from corral.client.link import reach
 from corral.client.retry import Unreachable
 from corral.dlm.modes import EINVAL
@@ -44,6 +44,22 @@ BY_FORCE: Final = 2  # a release that is never refused
 UNENCODABLE: Final = (OverflowError, TypeError, ValueError)
 
 
+def encode_one(operation: Operation) -> bytes:
+    """Returns a message with this request only. Raises one of UNENCODABLE."""
+    return TO_LOCK_SERVICE.encode(SubmitBatch(1, [operation]))
+
+
+class Sharer(Protocol):
+    """Writes the requests of other threads to the connection of a backend. Both methods enter those that it has written
+    into the handle table."""
+
+    def shut(self) -> None:
+        """Stops writing, because the backend has something to write or is lost."""
+
+    def before_answers(self) -> None:
+        """A message has arrived. It may write again if there is an `idle_connection`."""
+
+
 @final
 class SocketBackend:
     """One lockspace over one connection to the lock service. It holds requests back until it is open."""
@@ -58,9 +74,11 @@ class SocketBackend:
         self.suspended = False
         self._released: asyncio.Future[str] | None = None
         self._world = world
-        self._handles = handles or HandleTable()
-        self.forget: Final = self._handles.forget
-        self.is_earlier: Final = self._handles.is_earlier
+        self.sharer: Sharer | None = None
+        self._connection: Connection | None = None
+        self.handles: Final = handles or HandleTable()
+        self.forget: Final = self.handles.forget
+        self.is_earlier: Final = self.handles.is_earlier
         self._outgoing: list[Operation] = []
         self._end: SocketEnd[FromLockService, ToLockService] | None = None
         self._is_open = False
@@ -68,7 +86,7 @@ class SocketBackend:
 
     def successor(self) -> "SocketBackend":
         """Returns the backend for the next connection, which is not open yet."""
-        return SocketBackend(self._world, self.name, self.value_size, self._handles.successor())
+        return SocketBackend(self._world, self.name, self.value_size, self.handles.successor())
 
     async def open(
         self,
@@ -84,7 +102,8 @@ class SocketBackend:
         self._opened = opened = self._world.future()
         self.suspended = False
         try:
-            end.attach(await reach(self._world, socket, end, "lock service"))
+            self._connection = await reach(self._world, socket, end, "lock service")
+            end.attach(self._connection)
             end.send(OpenSpace(1, self.name, self.value_size, exclusive))
             answer: Opened | None = await opened
             if answer is not None and answer.error:
@@ -116,8 +135,15 @@ class SocketBackend:
             raise LockLost(self.lost.result())
         outgoing = self._outgoing
         if not outgoing:
+            if self.sharer is not None:
+                self.sharer.shut()
             self._world.at_turn_end(self._flush)
-        return self._handles.enter(requests, completed, blocking, outgoing)
+        return self.handles.enter(requests, completed, blocking, outgoing)
+
+    def idle_connection(self) -> Connection | None:
+        """Returns the connection if all requests have left this process."""
+        connection = self._connection
+        return None if connection is None or self._outgoing or connection.pending else connection
 
     async def close(self) -> None:
         self.final = True
@@ -145,6 +171,8 @@ class SocketBackend:
 
     def _send(self, message: ToLockService) -> None:
         assert self._end is not None
+        if self.sharer is not None:
+            self.sharer.shut()
         self._end.send(message)
 
     def _close(self, reason: str) -> None:
@@ -168,19 +196,21 @@ class SocketBackend:
     def _alone(self, operation: Operation) -> list[bytes]:
         """A message with this request only. A request that cannot be encoded completes as invalid."""
         try:
-            return [TO_LOCK_SERVICE.encode(SubmitBatch(1, [operation]))]
+            return [encode_one(operation)]
         except UNENCODABLE:
             handle, cookie, _ = operation
-            self._handles.complete(handle, cookie, Completion(EINVAL, 0, IV, b"", False, 0))
+            self.handles.complete(handle, cookie, Completion(EINVAL, 0, IV, b"", False, 0))
             return []
 
     def _handle(self, message: FromLockService) -> None:
+        if self.sharer is not None and self._is_open:
+            self.sharer.before_answers()
         if isinstance(message, CompletedBatch):
             for handle, cookie, completion in message.completions:
-                self._handles.complete(handle, cookie, completion)
+                self.handles.complete(handle, cookie, completion)
         elif isinstance(message, BlockingBatch):
             for handle, mode in message.blocked:
-                self._handles.block(handle, mode)
+                self.handles.block(handle, mode)
         elif isinstance(message, Opened):
             self._open_answer(message)
         elif isinstance(message, SpaceSuspended):
@@ -211,6 +241,9 @@ class SocketBackend:
 
     def lose(self, reason: str) -> None:
         if not self.lost.done():
+            if self.sharer is not None:
+                self.sharer.shut()  # The loop closes the descriptor only after this.
+            self.sharer = self._connection = None
             self.lease_until = no_lease  # the mapping and its descriptor end with their last reference
             self._outgoing = []
             self.notify = no_listener  # it learns of the loss from `lost`

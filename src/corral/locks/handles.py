@@ -62,6 +62,16 @@ class HandleTable:
             self._blocking[self._handle] = blocking
         return self._handle
 
+    def reserve(self) -> int:
+        """Returns a handle for a later `expect`, which stays in use until `forget`."""
+        return self.add(_no_callback)
+
+    def expect(self, handle: int, cookie: int, completed: Completed, blocking: Blocking | None) -> None:
+        """Enters a request that has its handle and cookie already. With `blocking` it requests a new lock."""
+        self._waiting[cookie] = (handle, completed, blocking is not None)
+        if blocking is not None:
+            self._blocking[handle] = blocking
+
     def is_earlier(self, handle: int) -> bool:
         """Returns whether an earlier connection has assigned this handle."""
         return 0 < handle <= self._earlier
@@ -86,7 +96,7 @@ class HandleTable:
         self._blocking.pop(handle, None)
 
 
-def _no_callback(_handle: int, _completion: Completion) -> None:
+def _no_callback(_handle: int, _result: object) -> None:
     """Stands in for the callback of a request that has none."""
 
 

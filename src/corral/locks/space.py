@@ -77,6 +77,7 @@ Key = tuple[bytes | str, int]  # of a kept lock: its name as the application gav
 KEPT_MAX: Final = 65_536  # kept locks of one lockspace; when there are more, the oldest one is released
 REPORT_SECONDS: Final = 0.25
 TURN_NS: Final = 5 * MILLISECOND
+SUCCESS: Final = (0, EUNLOCK)
 
 
 def next_handle(last: int, held: Container[int]) -> int:
@@ -85,6 +86,11 @@ def next_handle(last: int, held: Container[int]) -> int:
     while handle in held:
         handle = handle % HANDLE_MAX + 1
     return handle
+
+
+def unlock_request(handle: int, value: bytes | None = None) -> Request:
+    """The request that ends a lock in any state, also while its grant or a conversion is pending."""
+    return Request("unlock", flags=FORCEUNLOCK if value is None else FORCEUNLOCK | VALBLK, lock=handle, value=value)
 
 
 def failure(completion: Completion, what: str) -> BaseException:
@@ -231,11 +237,8 @@ class HeldLock:
 
     async def unlock(self, *, value: bytes | str | None = None) -> None:
         value = self._check(value)
-        self.mode = -1
         self._space.released(self)
-        # Works also while a conversion of this lock is pending.
-        flags = FORCEUNLOCK if value is None else FORCEUNLOCK | VALBLK
-        await self._space.complete(Request("unlock", flags=flags, lock=self._handle, value=value), self)
+        await self._space.complete(unlock_request(self._handle, value), self)
 
     def unlock_nowait(self) -> None:
         self._space.check_thread()
@@ -299,8 +302,8 @@ class HeldLock:
             return
         self._keep = False
         self._space.unkeep(self)
-        if self._on_block is not None:
-            self._space.call(self._on_block, mode)
+        if (on_block := self._on_block) is not None:
+            self._space.call(on_block, mode)
 
 
 @final
@@ -336,28 +339,30 @@ class PendingLock:
         key, self._key = self._key, None
         if key is None:
             raise ValueError("lock() was awaited already; call it again for another lock")
-        flags = self._flags | VALBLK
         held = None
         asking = task or current_task(space.loop)
         if self._keep:
             await space.turn()
             held = space.retake(key, self._on_block, FOREVER)
-            flags |= NODLCKBLK  # any task may take it again, and it is given up when another client needs it
         if held is None:
             space.check_thread()
-            check_mode(key[1])  # again, because a mode that is only equal to the right one finds a kept lock too
-            held = HeldLock(space, key, self._keep, self._on_block)
-            held.owner = caller_of(asking)
-            request = Request("lock", held.resource, key[1], flags, owner=owner_of(asking), timeout_ns=self._timeout_ns)
-            held._take(await space.complete(request, held), VALBLK)
-            held._key = (key[0], held.mode)  # ALTPR and ALTCW can grant another mode
-            space.hold(held)
+            held, request = self.prepare(key, caller_of(asking), owner_of(asking))
+            space.hold(held, await space.complete(request, held))
         if self._keep:
             held.used_by(task)
             held.owner = caller_of(asking)
         held._task = task
         self._held = held
         return held
+
+    def prepare(self, key: Key, caller: int, owner: int) -> tuple[HeldLock, Request]:
+        """Returns a new lock and its request. It changes nothing, so any thread may call it."""
+        check_mode(key[1])  # again, because a mode that is only equal to the right one finds a kept lock too
+        held = HeldLock(self._space, key, self._keep, self._on_block)
+        held.owner = caller
+        # Any task may take a kept lock again, and it is given up when another client needs it.
+        flags = self._flags | VALBLK | (NODLCKBLK if self._keep else 0)
+        return held, Request("lock", held.resource, key[1], flags, owner=owner, timeout_ns=self._timeout_ns)
 
     # Leaving a body and entering a kept lock need no coroutine, because the result is already known.
 
@@ -513,24 +518,27 @@ class LockSpace:
         self._release_idle()  # otherwise the lock manager could not know whether a value was about to be written
         await self.backend.close()
 
-    # --- for HeldLock and PendingLock --------------------------------------------------------------------------------
+    # --- for HeldLock, PendingLock and `corral.sync` -----------------------------------------------------------------
 
-    async def complete(self, request: Request, held: HeldLock) -> Completion:
-        """Submits the request and waits. Raises the exception for its status."""
+    async def complete(
+        self, request: Request, held: HeldLock, sent: "asyncio.Future[Completion] | None" = None
+    ) -> Completion:
+        """Submits the request and waits. Raises the exception for its status. `sent` is the answer to a request that
+        has been sent already."""
         if self.lost_reason:
             raise LockLost(f"{_what(request, held)}: {self.lost_reason}")
         if self._now is not None and (done := self._now(request, held._blocking_request)) is not None:
             held._handle, completion = done
             return completion
-        answer: asyncio.Future[Completion] = self._world.future()
+        answer: asyncio.Future[Completion] = self._world.future() if sent is None else sent
 
         def completed(_handle: int, completion: Completion) -> None:
             if not answer.done():
                 answer.set_result(completion)
 
         until = self.now() + request.timeout_ns if request.timeout_ns else FOREVER
-        (handle,) = self.backend.submit([request], completed, held._blocking_request)
-        held._handle = handle
+        if sent is None:
+            (held._handle,) = self.backend.submit([request], completed, held._blocking_request)
         self._waiting.add(answer)
         try:
             if request.op == "convert" or request.timeout_ns:  # `answer` of a conversion is needed even after this wait
@@ -543,8 +551,7 @@ class LockSpace:
                 await self._watching.wait_lease(until, _what(request, held))
         except (asyncio.CancelledError, TimedOut):
             if request.op == "lock":
-                self.backend.forget(handle)
-                self._drop(handle)
+                self.abandon(held._handle)
             elif request.op == "convert":
                 self._undo_conversion(held, request, answer)
             raise
@@ -553,16 +560,28 @@ class LockSpace:
             raise
         finally:
             self._waiting.discard(answer)
-        if completion.status in (0, EUNLOCK):
+        if completion.status in SUCCESS:
             return completion
+        raise self.refused(request, held, completion)
+
+    def refused(self, request: Request, held: HeldLock, completion: Completion) -> BaseException:
+        """Applies the completion of a request that has failed, and returns its exception."""
         if request.op == "lock":
-            self.backend.forget(handle)
+            self.backend.forget(held._handle)
         elif request.op == "convert":
             held.arrived(completion)  # the old mode, or the mode that a recovery could keep
-        raise failure(completion, _what(request, held))
+        return failure(completion, _what(request, held))
 
-    def hold(self, held: HeldLock) -> None:
+    def abandon(self, handle: int) -> None:
+        """Cancels the request for a lock, and releases a grant that is in transit."""
+        self.backend.forget(handle)
+        self._drop(handle)
+
+    def hold(self, held: HeldLock, completion: Completion) -> None:
         """Registers a granted lock. Raises LockLost when it was lost in the same turn of the event loop."""
+        held.mode, held.token = completion.mode, completion.token
+        held.value, held.value_valid = completion.value, completion.value_valid
+        held._key = (held._key[0], held.mode)  # ALTPR and ALTCW can grant another mode
         self._held[held._handle] = held
         if self.lost_reason:
             self._lose_one(held)
@@ -636,7 +655,6 @@ class LockSpace:
             self.unaware.released(held.owner, held._handle)
         if held.mode < 0 or held._lost:
             return
-        held.mode = -1
         self.released(held)
         self._drop(held._handle)
 
@@ -646,6 +664,7 @@ class LockSpace:
                 self.release_lock(held)
 
     def released(self, held: HeldLock) -> None:
+        held.mode = -1
         self.unkeep(held)
         self._held.pop(held._handle, None)
         self.backend.forget(held._handle)
@@ -710,9 +729,9 @@ class LockSpace:
 
     def _drop(self, handle: int) -> None:
         """Ends a lock in any state: held, requested, or granted without notice."""
-        if self._over:
+        if self.backend.lost.done():
             return
-        request = Request("unlock", flags=FORCEUNLOCK, lock=handle)
+        request = unlock_request(handle)
         # At once, because otherwise the next lock would wait for it.
         if self._now is None or self._now(request, None) is None:
             self.backend.submit([request], None)

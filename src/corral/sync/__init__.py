@@ -8,7 +8,7 @@
     with corral.sync.open_filesystem("/dev/sdb") as files, files.open("log", "a") as file:
         file.write("one more\n")
 
-One event loop runs in its own thread. Every call passes a coroutine to it and waits, so any number of threads may share
+One event loop runs in its own thread. A call passes a coroutine to it and waits, so any number of threads may share
 one object. An interrupted wait (KeyboardInterrupt) cancels its request, and undoes a result that arrived in the
 meantime; an interrupted unlock or close continues. The close of a filesystem raises the interrupt only when all data is
 durable, or at a second interrupt. A call from within a callback (`on_block`) would wait for itself, so it is refused
@@ -23,6 +23,8 @@ finalizers.py  calls from finalizers in corral's own threads
 ending.py      the end of a program that has left something open
 owners.py      the wrappers and owners of open files, which are finished before their filesystem
 locks.py       `Cluster`, `Space`, `Held`: `connect`, `local`
+direct.py      lock and unlock requests that the calling thread writes itself, without a coroutine
+gate.py        the socket that these threads share with the event loop
 kept.py        locks that threads keep and take again
 groups.py      `Group`
 ports.py       `Port`

@@ -3,6 +3,7 @@
 import asyncio
 import os
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from contextlib import suppress
 from types import TracebackType
 from typing import Any, TypeAlias, TypeVar, final
 from weakref import WeakValueDictionary
@@ -11,9 +12,9 @@ from corral import cluster as clusters
 from corral.api.dlm import EX, NODLCKBLK, VALUE_SIZE, SpaceEvent, SpaceState
 from corral.api.host import Fenced, HostState, Mount, ProgramStatus
 from corral.api.members import Members
-from corral.base.arguments import check_seconds
+from corral.base.arguments import check_seconds, to_bytes
 from corral.base.closing import Closing
-from corral.base.errors import LockLost, TimedOut
+from corral.base.errors import ClusterError, LockLost, TimedOut
 from corral.base.time import Seconds
 from corral.base.view import View
 from corral.client.groups.state import Restore, Snapshot
@@ -22,6 +23,7 @@ from corral.client.space import ConnectedSpace
 from corral.locks.arguments import to_timeout_ns
 from corral.locks.owners import OWNER, this_thread
 from corral.locks.space import HeldLock, LockSpace
+from corral.sync.direct import Direct, direct_for, direct_of, share
 from corral.sync.events import Channel
 from corral.sync.groups import Group
 from corral.sync.kept import Kept, KeptLocks, Result
@@ -41,6 +43,7 @@ class Held:
         self._held = held
         self._kept = kept
         self._left = False  # the body of a kept lock has ended, so another thread may use the lock
+        self._unlocking: Direct | None = None  # A thread has begun to write the unlock, so `held` may be out of date.
 
     @property
     def resource(self) -> bytes:
@@ -48,7 +51,7 @@ class Held:
 
     @property
     def mode(self) -> int:
-        return -1 if self._left else self._held.mode
+        return -1 if self._left or self._unlocking else self._held.mode
 
     @property
     def value(self) -> bytes:
@@ -60,7 +63,7 @@ class Held:
 
     @property
     def valid(self) -> bool:
-        return not self._left and self._held.valid and not self._loop.forked
+        return not self._left and self._held.valid and not self._unlocking and not self._loop.forked
 
     @property
     def token(self) -> int:
@@ -70,15 +73,40 @@ class Held:
         self, mode: int, *, wait: bool = True, value: bytes | str | None = None, timeout: Seconds | None = None
     ) -> None:
         self._stop_keeping()
+        self._catch_up()
         self._loop.call(self._held.convert(mode, wait=wait, value=value, timeout=timeout))
 
     def unlock(self, *, value: bytes | str | None = None) -> None:
         self._stop_keeping()
+        if self._write_unlock(value, wait=True):
+            return
         unlocking = self._held.unlock(value=value)
         if value is None:
             self._loop.release(unlocking)
         else:
             self._loop.complete(unlocking)
+
+    def _write_unlock(self, value: bytes | str | None, *, wait: bool) -> bool:
+        """Returns False if the unlock must go through the loop, as a repeated one does."""
+        loop, held = self._loop, self._held
+        direct = direct_for(loop, held._space) if self._unlocking is None and held.mode >= 0 else None
+        if direct is None:
+            self._catch_up()
+            return False
+        data = None if value is None else to_bytes(value, "value", direct.space.value_size)
+        try:
+            self._unlocking = direct
+            return direct.unlock(loop, held, data) if wait else direct.unlock_nowait(held)
+        except BaseException:  # An interrupted unlock continues. If it was written, this one has no effect.
+            with suppress(ClusterError):
+                self._catch_up()
+                loop.post(held.unlock_nowait if data is None else lambda: loop.begin(held.unlock(value=data)))
+            raise
+
+    def _catch_up(self) -> None:
+        """Makes the loop learn of a written unlock before it gets another request for this lock."""
+        if self._unlocking is not None and self._held.mode >= 0:
+            self._loop.post(self._unlocking.gate.run_notes)
 
     def _stop_keeping(self) -> None:
         if self._left:
@@ -103,6 +131,8 @@ class Held:
             self._left = True
             self._held.owner = 0
             self._kept.locks.give_back(self._kept)
+            return
+        if self._write_unlock(None, wait=False):
             return
         if self._loop.forked:
             return  # the lock belongs to the parent process
@@ -188,11 +218,21 @@ class Space:
         flags: int,
         on_block: Callable[[int], None] | None,
     ) -> HeldLock:
-        owner = this_thread()
+        owner, space = this_thread(), self._space
+        if isinstance(space, ConnectedSpace):
+            # In this order, because all earlier losses are recorded before a connection begins (CLIENT-2).
+            direct = direct_for(self._loop, space.present)
+            if direct is not None and not space.is_unaware(owner):
+                pending = direct.space.lock(resource, mode, wait=wait, timeout=timeout, flags=flags, on_block=on_block)
+                held, request = pending.prepare((resource, mode), owner, owner)
+                if direct.lock(self._loop, held, request):
+                    return held
 
         async def acquire() -> HeldLock:
             setattr(asyncio.current_task(), OWNER, owner)
-            return await self._space.lock(resource, mode, wait=wait, timeout=timeout, flags=flags, on_block=on_block)
+            pending = space.lock(resource, mode, wait=wait, timeout=timeout, flags=flags, on_block=on_block)
+            share(pending._space)
+            return await pending
 
         return self._loop.call(acquire(), HeldLock.unlock_nowait)
 
@@ -250,7 +290,10 @@ class _Connection:
 
     async def has_locks(self) -> bool:
         spaces: list[AnySpace] = [*self._cluster._spaces.values()]
-        return any((one.present if isinstance(one, ConnectedSpace) else one)._held for one in spaces)
+        present = [one.present if isinstance(one, ConnectedSpace) else one for one in spaces]
+        for direct in filter(None, map(direct_of, present)):
+            direct.gate.run_notes()
+        return any(one._held for one in present)
 
     def _release_idle(self) -> None:
         for kept in list(self.kept.values()):

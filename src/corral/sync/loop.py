@@ -1,6 +1,7 @@
 """The thread that runs all coroutines of one object, and the calls into it from other threads.
 
-Every blocking call passes here, so this module decides what happens when that thread cannot serve the caller:
+Every blocking call passes here or asks `may_bypass`, so this module decides what happens when that thread cannot serve
+the caller:
 
 ============================================  ==============  ==============  ============
 situation                                     close           release         other calls
@@ -104,6 +105,9 @@ class LoopThread:
         self._ending: asyncio.Task[None] | None = None
         self._waiting: list[threading.Lock] = []  # of the threads in `close`
         self._ended = threading.Event()
+        # A thread sets a new mark after it has passed work to the loop for which it does not wait. The loop copies the
+        # mark at the end of a call that began later.
+        self._posted = self._caught_up = object()
         self._pid = os.getpid()
         self._alive: list[object] = []
         arguments = self._loop, self._alive, self._waiting, self._ended
@@ -172,6 +176,10 @@ class LoopThread:
             if thread is self._thread:
                 raise RuntimeError("a callback may not make blocking calls: make them from another thread")
 
+    def may_bypass(self) -> bool:
+        """Returns whether the caller may write a request itself: it could make a call, and would overtake no work."""
+        return self._caught_up is self._posted and not (self.gone or isinstance(threading.current_thread(), OwnThread))
+
     def complete(self, coroutine: Work) -> None:
         """Makes a call without a result, which continues after an interrupt, and which a finalizer defers."""
         if deferred.needed():
@@ -226,10 +234,11 @@ class LoopThread:
         waiting.acquire()
         begun: list[asyncio.Task[T]] = []
         gone = False
-        caller = this_thread()
+        caller, posted = this_thread(), self._posted
 
         def finish(task: asyncio.Task[T]) -> None:
             self._tasks.discard(task)
+            self._caught_up = posted
             if task.cancelled():
                 done.set_exception(ClusterError("it was closed during the call"))
             elif (error := task.exception()) is not None:
@@ -263,10 +272,13 @@ class LoopThread:
                 is_open = not self._closed and self._schedule(begin)
             if is_open:
                 _wait(waiting)
-                return done.result()
+                if done.exception() is None:
+                    return done.result()
         except BaseException:
-            self._schedule(give_up)
+            self._leave(give_up)
             raise
+        if is_open:
+            return done.result()  # It raises the error of the coroutine, after which there is nothing to undo.
         coroutine.close()
         raise ClusterError(CLOSED)
 
@@ -279,8 +291,16 @@ class LoopThread:
             deferred.add(partial(self.post, function))
             return
         with self._closing:
-            if self._closed or not self._schedule(function):
+            if self._closed or not self._leave(function):
                 raise ClusterError(CLOSED)
+
+    def _leave(self, function: Callable[[], object]) -> bool:
+        """Schedules work for which the caller does not wait."""
+        mark = object()
+        try:
+            return self._schedule(function)
+        finally:
+            self._posted = mark
 
     def _schedule(self, function: Callable[[], object]) -> bool:
         """Returns False when the thread has ended: a signal handler may close it between any two steps of a call."""

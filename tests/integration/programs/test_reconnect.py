@@ -2,9 +2,13 @@
 
 import asyncio
 import os
+import random
 import signal
+import sys
 import threading
+import time
 from collections.abc import Callable, Coroutine, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -89,6 +93,83 @@ def test_a_lost_lock_is_reported_once_and_the_same_lockspace_works_again(
         assert cluster.lockspace("once").asynchronous is space.asynchronous
         assert space.state.state != "lost"
         assert len(os.listdir("/proc/self/fd")) <= descriptors
+
+
+def test_a_thread_learns_of_its_loss_although_another_one_has_reconnected(nodes: Nodes) -> None:
+    with sync.connect(nodes.two) as cluster, ThreadPoolExecutor(1) as other:
+        space = cluster.lockspace("unaware")
+        space.lock("a")
+        nodes.kill_lock_service()
+        wait_lost(space)
+        other.submit(lambda: space.lock("b").unlock()).result()
+        with pytest.raises(corral.LockLost):
+            space.lock("b")
+        space.lock("b").unlock()
+
+
+def take_a_turn(space: sync.Space, rng: random.Random, own: str, last: dict[str, sync.Held]) -> None:
+    """`last` has the latest holder of each name. No other thread uses the name `own`."""
+
+    async def in_the_loop() -> None:
+        async with space.asynchronous.lock(own, wait=False):
+            pass
+
+    name = rng.choice("abc")
+    options = rng.choice([{}, {}, {"wait": False}, {"timeout": 0.001}, {"keep": True}, {"on_block": id}])
+    with suppress(corral.WouldBlock, corral.TimedOut), space.lock(name, **options) as held:
+        before, last[name] = last.get(name), held
+        if before is not None and held.valid and before.token != held.token:  # A kept lock has the same token.
+            assert not (before.valid and held.valid), "two threads have the lock"
+        if rng.random() < 0.3:
+            held.unlock(value=rng.choice([None, own]))
+    for _ in range(3):  # A request that overtakes the unlock before it raises WouldBlock (CLIENT-5).
+        if rng.random() < 0.1:
+            space.call(in_the_loop())
+        with space.lock(own, wait=False):
+            pass
+
+
+@pytest.mark.parametrize(("seed", "fault"), [(1, Nodes.restart), (2, Nodes.crash), (3, Nodes.kill_lock_service)])
+def test_threads_and_the_loop_share_a_connection_across_a_restart(
+    nodes: Nodes, seed: int, fault: Callable[[Nodes], None]
+) -> None:
+    ends, turns = threading.Event(), [0] * 5
+    last: dict[str, sync.Held] = {}
+
+    def work(number: int, space: sync.Space) -> None:
+        rng, losses = random.Random(seed * 100 + number), 0
+        while not ends.is_set():
+            try:
+                take_a_turn(space, rng, f"{number} {losses}", last)
+                turns[number] += 1
+            except corral.LockLost:
+                assert number, "node 1 has had no fault"
+                losses += 1
+
+    def wait_turns() -> None:
+        goals, deadline = [each + 150 for each in turns], time.monotonic() + 120
+        while any(map(int.__lt__, turns, goals)) and not any(each.done() for each in workers):
+            assert time.monotonic() < deadline, f"a thread stands still: {turns}"
+            time.sleep(0.02)
+
+    interval = sys.getswitchinterval()
+    with ThreadPoolExecutor(5) as pool, sync.connect(nodes.one) as one, sync.connect(nodes.two) as two:
+        spaces = [cluster.lockspace(f"stress {seed}") for cluster in (one, two, two, two, two)]
+        first = spaces[1].asynchronous.present
+        workers = [pool.submit(work, *each) for each in enumerate(spaces)]
+        try:
+            sys.setswitchinterval(1e-5)
+            wait_turns()
+            fault(nodes)
+            wait_turns()
+        finally:
+            sys.setswitchinterval(interval)
+            ends.set()
+        for each in workers:
+            each.result(60)
+        assert first.lost_reason
+        for name in "abc":  # No request has left a lock behind.
+            spaces[0].lock(name, timeout=60).unlock()
 
 
 def test_a_thread_that_leads_learns_of_the_loss_before_it_gets_another_lock(nodes: Nodes) -> None:

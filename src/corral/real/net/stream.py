@@ -28,8 +28,8 @@ GREETING_LIMIT: Final = 64  # before the greeting, a longer message breaks the c
 WRITE_MAX: Final = 256 << 10
 LINGER_SECONDS: Final = 2.0  # how long a closed stream may go on sending what was queued
 
-_LENGTH: Final = struct.Struct("<I")
-_LENGTH_AT: Final = _LENGTH.unpack_from
+LENGTH: Final = struct.Struct("<I")
+_LENGTH_AT: Final = LENGTH.unpack_from
 # Pieces of an incomplete message before they are joined, because many tiny reads would waste memory.
 _CHUNKS_MAX: Final = 512
 
@@ -93,7 +93,7 @@ class MessageStream(asyncio.BufferedProtocol):
         for message in messages:
             length = message.nbytes if isinstance(message, memoryview) else len(message)
             assert length <= MESSAGE_LIMIT, f"message of {length} bytes; a stream carries up to {MESSAGE_LIMIT}"
-            out.append(_LENGTH.pack(length))
+            out.append(LENGTH.pack(length))
             out.append(message)
             queued += length + 4
         self._queued += queued
