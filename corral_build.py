@@ -34,7 +34,8 @@ from setuptools.command.build_py import build_py
 # What runs for each lock, for each request of a mount, and for each message between nodes. Three kinds of modules stay
 # as they are: messages, because msgspec is C already, and mypyc drops the arguments of such classes; what runs seldom;
 # and classes for which tests pass in others, because compiled code takes no stand-in. mypyc makes a list of each
-# generator expression, so none in these modules may be endless.
+# generator expression, so none in these modules may be endless. It also checks each type that mypy has narrowed, so a
+# function must not read an attribute again after a call that may have changed it to or from None.
 COMPILED = (
     "corral/base/engine.py",
     "corral/base/hitters.py",
@@ -176,12 +177,23 @@ COMPILED = (
     "corral/gfs/space/totals.py",
     "corral/gfs/locking/ioqueue.py",
     "corral/gfs/volume.py",
+    "corral/group/change.py",
+    "corral/group/decisions.py",
+    "corral/group/delivery.py",
+    "corral/group/engine.py",
+    "corral/group/events.py",
+    "corral/group/order.py",
+    "corral/group/senders.py",
+    "corral/group/sequencer.py",
+    "corral/group/table.py",
     "corral/ipc/end.py",
     "corral/ipc/page.py",
     "corral/locks/arguments.py",
     "corral/locks/local.py",
     "corral/locks/owners.py",
     "corral/locks/space.py",
+    "corral/node/groups/caller.py",
+    "corral/node/groups/service.py",
     "corral/participant/comm.py",
     "corral/participant/lockspace.py",
     "corral/participant/participant.py",

@@ -21,7 +21,7 @@ ROOT = Path(__file__).parents[1]
 QUICK = ("tests/unit", "tests/oracle/test_oracle.py", "tests/scenario", "tests/conformance")
 SIDE_BY_SIDE = ("-n", "2", *QUICK, "tests/golden", "tests/sim")
 BY_FILE = ("-n", "2", "--dist", "loadfile", "tests/integration", "tests/linear")
-COMPILED = ("client", "comm", "dlm", "files", "fuse", "ipc", "locks", "participant", "port", "real")  # and gfs
+COMPILED = ("client", "comm", "dlm", "files", "fuse", "group", "ipc", "locks", "participant", "port", "real")  # and gfs
 SHORT = ("--dist", "worksteal", "-m", "not slow and not interpreted")
 SHORT_NODES = (
     *("-n", "3", *SHORT),

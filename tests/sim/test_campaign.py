@@ -66,7 +66,14 @@ def test_sigint_ends_it_after_the_seed_at_work(tmp_path: Path) -> None:
     assert read_totals(one.results) == {}
 
 
-@pytest.mark.parametrize("name", [name for name in BODIES if not BODIES[name].whole])
+@pytest.mark.parametrize(
+    "name",
+    [
+        pytest.param(name, marks=[pytest.mark.interpreted] * (name == "group"))
+        for name in BODIES
+        if not BODIES[name].whole
+    ],
+)
 @pytest.mark.slow
 def test_a_seed_of_an_engine_has_operations_and_faults(name: str) -> None:
     run = BODIES[name].run(7)

@@ -106,7 +106,7 @@ def test_every_engine_is_here() -> None:
     assert {name for name in BODIES if not BODIES[name].whole} <= set(PLANTS)
 
 
-COMPILED = ("comm", "dlm", "gfs", "nodes.locks")  # in a wheel
+COMPILED = ("comm", "dlm", "gfs", "group", "nodes.locks")  # in a wheel
 
 
 @pytest.mark.slow

@@ -17,6 +17,7 @@ MEMBERS = 300
 
 
 @pytest.mark.slow
+@pytest.mark.interpreted
 def test_a_large_group_does_not_fill_a_turn_of_the_loop(monkeypatch: pytest.MonkeyPatch) -> None:
     given, turns, give = 0, [0], GroupCaller.give
 

@@ -9,6 +9,8 @@ from tests.support.plants.group_plants import PLANTS, Plant
 SEEDS = range(100)
 PLANT_SEEDS = range(400)
 
+pytestmark = pytest.mark.interpreted  # The checkers replace two methods of the engine, to watch them.
+
 
 @pytest.mark.slow
 def test_no_violation() -> None:

@@ -241,6 +241,7 @@ class Answered:
         self.is_broken = True
 
 
+@pytest.mark.interpreted
 def test_unprivileged_users_leave_connections_lockspaces_and_memory_to_others(monkeypatch: pytest.MonkeyPatch) -> None:
     for module, limit in ((control, "CALLERS_MAX"), (groups, "CALLERS_MAX"), (events, "CALLERS_MAX")):
         monkeypatch.setattr(module, limit, 32)

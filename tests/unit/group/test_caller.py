@@ -1,6 +1,7 @@
 """Programs that break the rules of the group socket."""
 
 import asyncio
+from types import SimpleNamespace
 
 import pytest
 
@@ -8,7 +9,7 @@ from corral.api.group import TOO_SLOW, GroupChange
 from corral.base.errors import NotMember
 from corral.base.world import Connection
 from corral.ipc import groups as wire
-from corral.node.groups.caller import UNREAD_MAX
+from corral.node.groups.caller import UNREAD_MAX, GroupCaller
 from tests.unit.group.services import Nodes
 
 
@@ -56,3 +57,18 @@ def test_a_program_that_leaves_too_much_unread_is_logged_and_removed_as_too_slow
         assert any("it is removed from all its groups" in line for line in nodes.log)
 
     asyncio.run(asyncio.wait_for(main(), 60))
+
+
+def test_a_slow_member_has_one_timer_although_the_engine_calls_back() -> None:
+    """Compiled code raises TypeError if an attribute that mypy takes for None has changed within a call."""
+    timers: list[object] = []
+    again = [lambda: caller._watch()]
+    service = SimpleNamespace(
+        world=SimpleNamespace(now=int, call_at=lambda *timer: timers.append(timer) or timer),
+        timing=SimpleNamespace(recover_ns=20),
+        feed=lambda *_: again.pop()() if again else None,
+    )
+    caller = GroupCaller(service, SimpleNamespace(send=id, pending=0, credentials=None))
+    caller._behind.add(1)
+    caller._watch()
+    assert len(timers) == 1

@@ -239,6 +239,7 @@ def test_a_node_that_has_missed_the_end_of_its_quorum_takes_the_newer_state() ->
     assert engines.donors(1, 3) == [1, 1]
 
 
+@pytest.mark.interpreted
 def test_a_node_that_must_drop_messages_of_a_later_view_names_their_sender(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its session must end, because the order of messages has no gaps."""
     monkeypatch.setattr(engine_module, "EARLY_MAX", 1)

@@ -259,8 +259,12 @@ class GroupCaller:
             what = service.group_of(late[0]) + (f" and {len(late) - 1} others" if len(late) > 1 else "")
             service.log(f"process {self._pid} has not kept up with {what}: it is removed from the group")
         service.feed(*happened)
-        if self._timer is None and (self._slow or self._backlog):  # `feed` may have called this method again
-            self._timer = service.world.call_at(now + service.timing.recover_ns // 20, self._watch)
+        self._watch_at(now + service.timing.recover_ns // 20)
+
+    def _watch_at(self, when: Instant) -> None:
+        """`feed` may have set the timer. Within `_watch`, compiled code would require that it is still None."""
+        if self._timer is None and (self._slow or self._backlog):
+            self._timer = self._service.world.call_at(when, self._watch)
 
 
 def _length(item: wire.Item) -> int:
