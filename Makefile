@@ -185,14 +185,14 @@ soak: $(STAMP)  ## MINUTES (30) of a local cluster on saturated cores: nothing s
 	$(BIN)/python -m bench.soak --minutes $(MINUTES)
 
 bench: $(STAMP)  ## what it costs: locks, recovery, files; one table, results in bench/results
-	$(BIN)/python -m bench.dlm
-	$(BIN)/python -m bench.locks
-	$(BIN)/python -m bench.recovery
-	$(BIN)/python -m bench.files
+	$(BIN)/python -m bench.wheel dlm
+	$(BIN)/python -m bench.wheel locks
+	$(BIN)/python -m bench.wheel recovery
+	$(BIN)/python -m bench.wheel files
 	$(BIN)/python -m bench.report
 
-bench-group: $(STAMP)  ## ordered messages, beside Debian's corosync where it is installed (root; three minutes)
-	$(BIN)/python -m bench.group
+bench-group: $(STAMP)  ## ordered messages, beside Debian's corosync where it is installed (root; five minutes)
+	$(BIN)/python -m bench.wheel group
 
 bench-ports: $(STAMP)  ## requests and messages of ports, beside ZeroMQ with encryption (four minutes)
 	$(BIN)/python -m bench.wheel ports
@@ -213,10 +213,10 @@ bench-restarts: $(STAMP)  ## the pause of 200 restarts under SQLite and fio, whi
 	$(BIN)/python -m bench.wheel restarts $(OPTIONS)
 
 bench-ha: $(STAMP)  ## the restart of protected guests, and the cost of 500 on an idle host (root; twenty minutes; OPTIONS)
-	$(BIN)/python -m bench.ha $(OPTIONS)
+	$(BIN)/python -m bench.wheel ha $(OPTIONS)
 
 bench-dlm: $(STAMP)  ## what the lock engine costs, interpreted and compiled, beside one with nothing but locks
-	$(BIN)/python -m bench.dlm
+	$(BIN)/python -m bench.wheel dlm
 
 bench-diff: $(STAMP)  ## the results in bench/results against the committed ones
 	@$(BIN)/python -m bench.report --diff

@@ -10,7 +10,7 @@
 
 CPU µs are of all processes together, for one message. Beside it stands Debian's corosync, where it is installed: its
 own daemons on three nodes, encrypted, and members written in C (bench/corosync.py). It delivers in the AGREED way, and
-has neither SAFE delivery nor a transfer of state.
+has neither SAFE delivery nor a transfer of state, so it stands only beside the rows of AGREED.
 
     python -m bench.group [--runs 5] [--seconds 2.0] [--json FILE]
 """
@@ -22,6 +22,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator, Sequence
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -33,6 +34,7 @@ from corral.localcluster.layout import Layout
 NODES = (1, 2, 3)
 SIZES = {100: "100 B", 1024: "1 KiB", 16384: "16 KiB"}
 MARKS = {100: 100_000.0, 1024: 80_000.0, 16384: 200e6 / 16384}
+WAYS = {False: "AGREED", True: "SAFE"}
 STATE_MIB = 1024
 
 
@@ -78,11 +80,13 @@ def programs(layout: Layout, **tasks: int) -> Iterator[list[Program]]:
 # --- rate and latency ------------------------------------------------------------------------------------------------
 
 
-def flood(layout: Layout, members: list[Program], turn: str, count: int, size: int, senders: Sequence[int]) -> Any:
+def flood(
+    layout: Layout, members: list[Program], turn: str, count: int, size: int, senders: Sequence[int], *, safe: bool
+) -> Any:
     """Messages a second at the slowest member, and the CPU µs of a message."""
     for node, member in zip(NODES, members, strict=True):
         sends = count if node in senders else 0
-        member.tell(group=turn, count=sends, size=size, safe=True, senders=len(senders))
+        member.tell(group=turn, count=sends, size=size, safe=safe, senders=len(senders))
     for member in members:
         member.answer()
     pids = [*corralds(layout, *NODES), *(member.pid for member in members)]
@@ -96,14 +100,14 @@ def flood(layout: Layout, members: list[Program], turn: str, count: int, size: i
 
 def rates(layout: Layout, peer: Corosync | None, runs: int, seconds: float) -> Iterator[Row]:
     with programs(layout, flood=1, flood_=2, flood__=3) as members:
-        for senders in ((2,), (1, 2, 3)):
+        for safe, senders in product((False, True), ((2,), (1, 2, 3))):
             for size, words in SIZES.items():
                 sending = "one sender" if len(senders) == 1 else "three senders"
-                row = Row(f"SAFE, {words}, {sending}", "/s", mark=MARKS[size], of="corosync, AGREED")
+                row = Row(f"{WAYS[safe]}, {words}, {sending}", "/s", mark=MARKS[size], of="corosync, AGREED")
                 count = int(MARKS[size] * seconds) // len(senders)
                 for run in range(runs):
-                    rate, cpu = flood(layout, members, f"{row.name} {run}", count, size, senders)
-                    beside = None if peer is None else peer.flood(count // 4, size, senders)[0]
+                    rate, cpu = flood(layout, members, f"{row.name} {run}", count, size, senders, safe=safe)
+                    beside = None if peer is None or safe else peer.flood(count // 4, size, senders)[0]
                     row.add(rate, cpu_us=cpu, beside=beside)
                 yield row
 
@@ -112,12 +116,12 @@ def latencies(layout: Layout, peer: Corosync | None, runs: int) -> Iterator[Row]
     with programs(layout, latency=1, latency_=2, latency__=3) as members:
         for safe, mark in ((False, 120.0), (True, 200.0)):
             for member, place in ((members[0], "on the node that orders"), (members[1], "on another node")):
-                name = f"{'SAFE' if safe else 'AGREED'}, one at a time, {place}"
+                name = f"{WAYS[safe]}, one at a time, {place}"
                 row = Row(name, "µs", mark=mark, of="corosync, AGREED")
                 for _ in range(runs):
                     member.tell(size=100, count=3000, safe=safe)
                     found = member.answer()["us"]
-                    row.add(found, beside=None if peer is None else peer.latency(1000, 100))
+                    row.add(found, beside=None if peer is None or safe else peer.latency(1000, 100))
                 yield row
 
 
