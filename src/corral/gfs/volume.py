@@ -389,7 +389,8 @@ class Volume:
 
     async def show_use(self, inode: Inode) -> None:
         """Holds the iopen glock of a file that is in use on this node, which shows that use to the other nodes."""
-        if not inode.in_use() or inode.iopen is not None or inode.number == self.root or self.is_leaving:
+        is_shown = inode.iopen is not None  # Within the condition, compiled code would require None after the wait too.
+        if not inode.in_use() or is_shown or inode.number == self.root or self.is_leaving:
             return
         glock = self.locks.table.get(IOPEN, inode.number)
         await self.locks.hold(glock, SH)
