@@ -28,6 +28,7 @@ NAMED_MAX: Final = 5
 DOWN: Final = ("waiting", "failed", "paused")
 PAGE: Final = "docs/workloads/high-availability.md"
 LOG: Final = "journalctl -e -u 'corral-guests@*'"
+REMOVED: Final = "all hosts that its rule allows were removed; choose others with `corral guest protect --hosts`"
 EARLIER: Final = f"its service corral-guests has {Capability.GUEST_RULES.lacking}, which kills guests in a long outage"
 
 
@@ -36,12 +37,14 @@ def guests_in(snapshot: Snapshot) -> Overview:
 
 
 def check_guests(snapshot: Snapshot) -> Failed:
-    seen = guests_in(snapshot)
+    seen, nodes = guests_in(snapshot), {each.id for each in snapshot.membership.nodes}
     for guest in seen.guests:
         if guest.state in DOWN:
             yield CheckCode.GUEST_DOWN, 0, GuestDown(guest.name, guest.state, guest.why)
         elif guest.risk and guest.state != "stopped":
             yield CheckCode.GUEST_NOT_PROTECTED, guest.node, GuestAtRisk(guest.name, guest.state, guest.risk)
+        elif guest.state == "stopped" and guest.hosts and nodes.isdisjoint(guest.hosts):
+            yield CheckCode.GUEST_NOT_PROTECTED, 0, GuestAtRisk(guest.name, guest.state, REMOVED)
     # A mount with `lost=kill` shows that a node is meant to run guests, even if its service has never run.
     meant = {
         node
