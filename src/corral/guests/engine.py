@@ -48,6 +48,7 @@ class Facts(NamedTuple):
     definitions: Mapping[str, Definition]
     off: Mapping[int, int]
     starting: Collection[str]
+    migrating: Collection[str]
     label: rules.Label
 
 
@@ -126,6 +127,8 @@ class Restarter:
         me, template = facts.me, facts.runner
         if guest.starter == me.node and guest.uuid not in facts.starting:
             guest = replace(guest, starter=0)
+        if guest.destination and guest.home == me.node and guest.uuid not in facts.migrating:
+            guest = replace(guest, destination=0)
         if (own := guest.runner_on(me.node)) and (end := rules.end_in_testimony(guest, own, me, is_own=True)):
             # The result of a start that is under way shows whether an unknown end was only a failed start.
             is_undecided = end is End.UNKNOWN and guest.uuid in facts.starting

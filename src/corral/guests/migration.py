@@ -2,7 +2,7 @@
 
 import asyncio
 import logging
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Final, final
 
@@ -13,7 +13,7 @@ from corral.guests import definition as definitions
 from corral.guests.checks import TOO_MANY, all_know_rules
 from corral.guests.hypervisor import JOB_S
 from corral.guests.placement import Placement
-from corral.guests.records import UNREACHED, Copy, Guest, Wanted
+from corral.guests.records import UNREACHED, Copy, Guest, Host, Records, Wanted
 from corral.guests.service import SETTLE_S, Service
 
 DRAIN_S: Final = 120  # A drained host takes no guests for so long, which is enough to put it on standby.
@@ -41,40 +41,51 @@ class Mover:
         service, me = self._service, self._service.me.node
         if guest.definition.obstacle:
             raise ClusterError(f"{guest.definition.obstacle}; remove that cause first")
-        targets, deadline, errors = self._targets(guest, node), service.machine.clock() + seconds, []
+        deadline, errors = service.machine.clock() + seconds, dict[int, str]()
         with self._migrating(guest.uuid):
+            target = await self._reserve(guest.uuid, node, errors)
             await self._prepare(guest, self._origin(guest) if returns else node * (node == guest.returns_to))
-            for target in targets:
-                if (left := deadline - service.machine.clock()) <= 0 or target not in service.peers.hosts:
-                    continue
-                try:
-                    await self._hypervisor.migrate(guest.uuid, service.peers.hosts[target], left)
-                except ClusterError as error:
-                    errors.append(f"the migration to {service.label(target)} has failed: {error}")
-                else:
-                    break
-            else:
-                raise ClusterError(". ".join(errors) or "its destination has left; try again")
+            while error := await self._send(guest, target, deadline - service.machine.clock()):
+                errors[target.node] = f"the migration to {service.label(target.node)} has failed: {error}"
+                if node or len(errors) == TARGETS_MAX or service.machine.clock() >= deadline:
+                    raise ClusterError(". ".join(errors.values()))
+                target = await self._reserve(guest.uuid, node, errors)
         await service.settled(
             guest.uuid, lambda guest: not guest.runner_on(me) and not guest.definition.lacks_snapshots
         )
-        return f"the guest {guest.name} has migrated to {service.label(target)}"
+        return f"the guest {guest.name} has migrated to {service.label(target.node)}"
 
-    def _targets(self, guest: Guest, node: int) -> list[int]:
-        service = self._service
-        placement = Placement(service.peers.hosts.values(), service.records.guests.values())
-        able = placement.hosts_for(guest)
-        if node and node not in able:
-            if (host := service.peers.hosts.get(node)) is None:
+    async def _send(self, guest: Guest, target: Host, seconds: float) -> str:
+        """Makes one attempt of a migration, and returns its error or ""."""
+        if seconds <= 0:
+            return "no time is left"
+        try:
+            await self._hypervisor.migrate(guest.uuid, target, seconds)
+        except ClusterError as error:
+            return str(error)
+        return ""
+
+    async def _reserve(self, uuid: str, node: int, errors: Mapping[int, str]) -> Host:
+        """Chooses a destination, and writes it into the record, so that other migrations and restarts count the guest
+        there (GUEST-8). That is `node`, or if that is 0, the best host that is not in `errors`."""
+        service, me = self._service, self._service.me
+        hosts = {each: host for each, host in service.peers.hosts.items() if node in (0, each) and each not in errors}
+        unreached = {each.node for each in me.findings if each.kind == UNREACHED}
+
+        def reserved(records: Records) -> Guest:
+            if (guest := records.guests.get(uuid)) is None or guest.home != me.node:
+                raise ClusterError("it has just arrived or left; try again")
+            placement = Placement(hosts.values(), (each for each in records.guests.values() if each is not guest))
+            if able := placement.hosts_for(guest):
+                return replace(guest, destination=min(able, key=unreached.__contains__))
+            cause = ". ".join(errors.values()) or placement.lack_for(guest, service.label)
+            if host := hosts.get(node):
+                cause = host.problem or "it is in maintenance" * host.is_away or cause
+            elif node:
                 cause = "it runs no service corral-guests"
-            else:
-                alone = Placement([host], service.records.guests.values())
-                cause = host.problem or "it is in maintenance" * host.is_away or alone.lack_for(guest, service.label)
-            raise ClusterError(f"{service.label(node)} cannot take it: {cause}")
-        if not able:
-            raise ClusterError(placement.lack_for(guest, service.label))
-        unreached = {each.node for each in service.me.findings if each.kind == UNREACHED}
-        return [node] if node else sorted(able, key=unreached.__contains__)[:TARGETS_MAX]
+            raise ClusterError(f"{service.label(node)} cannot take it: {cause}" if node else cause)
+
+        return hosts[(await service.store.decide(reserved)).destination]
 
     @contextmanager
     def _migrating(self, uuid: str) -> Iterator[None]:

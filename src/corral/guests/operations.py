@@ -185,13 +185,13 @@ class Operations:
 
     async def start(self, name: str, seconds: float, *, force: bool) -> list[str]:
         before, node = await self._find(name)
-        await self._ask(node, Request("start", name, force=force))
+        version = max(before.version, (await self._ask(node, Request("start", name, force=force))).version)
 
         def has_result(guest: GuestStatus | None) -> bool:
             if guest is None or guest.state in ("running", "paused"):
-                return guest is not None
+                return guest is not None and guest.version >= version
             keeps_failing = guest.state == "waiting" and guest.attempts >= ATTEMPTS
-            return guest.version > before.version and (keeps_failing or guest.state in ("failed", "stopped"))
+            return guest.version > version and (keeps_failing or guest.state in ("failed", "stopped"))
 
         await self._until(name, has_result, seconds)
         guest, _ = await self._find(name)

@@ -25,7 +25,8 @@ class Placement:
             for finding in host.findings:
                 self._faults[node, finding.kind].update(finding.guests)
         for guest in guests:
-            for node in self._hosts.keys() & {guest.starter, *(runner.node for runner in guest.runners)}:
+            reserved = guest.destination if guest.runners else 0
+            for node in self._hosts.keys() & {guest.starter, reserved, *(runner.node for runner in guest.runners)}:
                 self.add(guest, node)
 
     def add(self, guest: Guest, node: int) -> None:

@@ -117,7 +117,8 @@ class Guest(msgspec.Struct, frozen=True):
     failed start. `end` and `reason` describe its last failure, until it runs again.
 
     Guests with the same `apart` avoid each other. If `hosts` is not empty, the guest may run only there. `returns_to`
-    is the host that the guest has left for a maintenance."""
+    is the host that the guest has left for a maintenance. `destination` is the host that its home has chosen for a
+    migration."""
 
     definition: Definition
     home: int
@@ -133,6 +134,7 @@ class Guest(msgspec.Struct, frozen=True):
     apart: str = ""
     hosts: tuple[int, ...] = ()
     returns_to: int = 0
+    destination: int = 0
 
     @property
     def uuid(self) -> str:

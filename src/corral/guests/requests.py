@@ -12,10 +12,11 @@ from corral import ClusterError
 from corral.guests import definition as definitions
 from corral.guests import rules
 from corral.guests.migration import Mover
-from corral.guests.records import Copy, Definition, Guest, Wanted
+from corral.guests.records import Copy, Definition, End, Guest, Wanted
 from corral.guests.service import Service
 
 OVERLAY: Final = ".overlay"
+ENDING_S: Final = 15  # A start waits so long for the end of a guest that was told to stop.
 
 
 class Request(msgspec.Struct, frozen=True):
@@ -47,12 +48,14 @@ class Request(msgspec.Struct, frozen=True):
 
 
 class Reply(msgspec.Struct, frozen=True):
-    """The answer to a Request: `lines` for the operator, or an `error`. Only `find` sets `xml` and `is_active`."""
+    """The answer to a Request: `lines` for the operator, or an `error`. Only `find` sets `xml` and `is_active`. `start`
+    sets `version` to that of the record which it has found."""
 
     lines: list[str] = []
     error: str = ""
     xml: str = ""
     is_active: bool = False
+    version: int = 0
 
 
 def _configured(request: Request, guest: Guest) -> Guest:
@@ -157,6 +160,7 @@ class Requests:
         return Reply(lines)
 
     async def _start(self, request: Request) -> Reply:
+        await self._wait_for_end(await self._guest(request.name))
         guest = await self._guest(request.name)
         known = confirmed = guest.definition
         if request.force:
@@ -176,8 +180,20 @@ class Requests:
                 return guest if guest.runners or guest.starter else replace(guest, attempts=())
             return replace(guest, wanted=Wanted.ON, attempts=(), end=None, reason="")
 
-        await self._service.change(guest.uuid, started)
-        return Reply()
+        return Reply(version=(await self._service.change(guest.uuid, started)).version)
+
+    async def _wait_for_end(self, guest: Guest) -> None:
+        """Waits until the record has the end of a guest that is stopping, because that end would undo a start."""
+        service = self._service
+
+        def has_stopped_here(guest: Guest) -> bool:
+            entry = service.local.entries.get(guest.uuid)
+            return bool(entry and entry.end is End.STOPPED and guest.runner_on(service.me.node))
+
+        if guest.wanted is Wanted.STOPPING and any(service.is_member(each.node) for each in guest.runners):
+            await service.settled(guest.uuid, lambda it: it.wanted is not Wanted.STOPPING, ENDING_S)
+        if not await service.settled(guest.uuid, lambda it: not has_stopped_here(it), ENDING_S):
+            raise ClusterError("it has just stopped, and that is not recorded yet; try again")
 
     def _may_have_edit(self, guest: Guest) -> bool:
         """Returns whether a stopped guest may have an edit that its record lacks. That is possible while the host with

@@ -88,7 +88,8 @@ def with_home(guest: Guest, node: int) -> Guest:
     if node == guest.home:
         return guest
     definition = replace(guest.definition, lacks_snapshots=bool(guest.definition.snapshots))
-    return replace(guest, home=node, definition=definition, returns_to=guest.returns_to * (guest.returns_to != node))
+    returns_to = guest.returns_to * (guest.returns_to != node)
+    return replace(guest, home=node, definition=definition, returns_to=returns_to, destination=0)
 
 
 def with_runner(guest: Guest, runner: Runner) -> Guest:

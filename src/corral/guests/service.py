@@ -74,6 +74,7 @@ class Service:
         self._members: corral.Members
         self._publishing: asyncio.Task[None]
         self._incarnation = 0
+        self._unhalted_in = 0  # This is the last incarnation of corrald in which no guest was halted.
         self._off: dict[int, int] = {}
         self._fencing: set[int] = set()
         self.starting: set[str] = set()
@@ -246,7 +247,7 @@ class Service:
         me = replace(self._host(error=""), testimony=seen.testimony)
         facts = Facts(
             now, int(self.machine.time_of_day()), is_current, me, self.runner(now), self.peers.hosts, records.guests,
-            seen.domains, found, self._off, starting, self.label,
+            seen.domains, found, self._off, starting, self.recorder.migrating, self.label,
         )  # fmt: skip
         plan = self._engine.step(facts)
         await self._carry_out(plan, facts)
@@ -277,8 +278,11 @@ class Service:
     ) -> bool:
         """Kills each halted guest that another host may have started, and confirms the others (GUEST-7). The
         confirmation writes the record, so that a late change by another host fails. A guest that is not protected any
-        more continues too, because it still has the locks of its images. Returns whether a write was attempted."""
+        more continues too, if this host has stayed a member and so still has the locks of its images. Returns whether a
+        write was attempted."""
         me, has_written = self._members.me, False
+        if not self.local.promise.halted:
+            self._unhalted_in = self._incarnation
         for uuid, name in self.local.promise.halted.items():
             guest, entry = records.guests.get(uuid), self.local.entries.get(uuid)
             if uuid in records.damaged or entry is None:
@@ -288,7 +292,9 @@ class Service:
             own = None if guest is None else guest.runner_on(me)
             if guest is not None and (own is None or own.boot != self.machine.boot):
                 self.local.kill(name, "another host may have started it")
-            elif any(each.node == me and each.incarnation >= (own or entry).incarnation for each in fences):
+            elif own is None and self._incarnation > max(entry.incarnation, self._unhalted_in):
+                self.local.kill(name, "this host has left the cluster meanwhile, so another one may have started it")
+            elif own and any(each.node == me and each.incarnation >= own.incarnation for each in fences):
                 self.local.kill(name, "this host was fenced")
             elif is_current:
                 began = self._store_since = self.machine.clock()

@@ -10,7 +10,7 @@ import os
 import re
 import time
 import zlib
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final, final
@@ -87,6 +87,9 @@ class Store:
 
     @_in_thread
     def read(self) -> Records:
+        return self._read()
+
+    def _read(self) -> Records:
         directory = self._directory()
         if time.monotonic() > self._compared_at + REREAD_S:
             self._listed, self._compared_at = None, time.monotonic()
@@ -121,9 +124,7 @@ class Store:
     def replace(self, uuid: str, old: Guest | None, new: Guest | None) -> bool:
         """Replaces a record durably if it still equals `old`, and returns whether it did. A `new` of None removes the
         record. An `old` of None matches a missing or invalid one."""
-        content = new and encode(msgspec.structs.replace(new, version=new.version + 1))
-        if content and len(content) > RECORD_MAX:
-            raise ClusterError(f"the record of a guest has at most {RECORD_MAX} bytes; shorten its XML")
+        content = new and _next_version(new)
         with self._locked() as directory:
             self._listed = None
             present = self._load(directory / uuid)
@@ -134,6 +135,15 @@ class Store:
             else:
                 (directory / uuid).unlink(missing_ok=True)
         return True
+
+    @_in_thread
+    def decide(self, changed: Callable[[Records], Guest]) -> Guest:
+        """Stores and returns the record that `changed` computes from all records. No host writes in between."""
+        with self._locked() as directory:
+            self._listed = None
+            new, self._listed = changed(self._read()), None
+            _write(directory / new.uuid, _next_version(new))
+        return new
 
     @_in_thread
     def write_mark(self) -> None:
@@ -184,6 +194,12 @@ class Store:
     @_for_checks
     def look_suspicious(self, definitions: Sequence[Definition], in_use: Collection[str]) -> set[str]:
         return images.look_suspicious(definitions, in_use, self._neighbours)
+
+
+def _next_version(guest: Guest) -> bytes:
+    if len(content := encode(msgspec.structs.replace(guest, version=guest.version + 1))) > RECORD_MAX:
+        raise ClusterError(f"the record of a guest has at most {RECORD_MAX} bytes; shorten its XML")
+    return content
 
 
 def _provide_reserve(path: Path) -> None:

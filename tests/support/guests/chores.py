@@ -1,11 +1,12 @@
 """Stories in which the work of an operator meets a fault: changed disks, drains, and the end of a protection."""
 
 import asyncio
+from functools import partial
 from itertools import product
 
 import pytest
 
-from corral import ClusterError
+from corral import ClusterError, Fenced
 from corral.guests.records import CANNOT_START, KEPT_EDIT, UNCHECKED
 from tests.support.guests import faults
 from tests.support.guests.faults import virsh
@@ -128,6 +129,9 @@ async def a_start_does_not_pass_over_a_home_that_records_nothing(world):
 
 async def a_halted_guest_continues_when_its_damaged_record_is_removed(world):
     await world.add_guest("g", 1)
+    with faults.corrald_restarts(world, world.hosts[1]):
+        await asyncio.sleep(3)
+    await asyncio.sleep(10)
     world.records["g"] = "it is damaged"
     with faults.switch_reboots(world, None):
         await asyncio.sleep(90)
@@ -137,17 +141,6 @@ async def a_halted_guest_continues_when_its_damaged_record_is_removed(world):
     await runs_within(world, "g", 10)
     await asyncio.sleep(40)
     assert (len(world.starts), world.hosts[1].resets_at) == (1, None)
-
-
-async def a_fenced_host_continues_no_guest_that_was_unprotected(world):
-    await world.add_guest("g", 1)
-    world.hosts[1].fail_mount = lambda: None  # The mount of its disk has not noticed the fence yet.
-    with faults.isolated(world, world.hosts[1]):
-        await runs_within(world, "g", 110, not_on=1)
-        await asyncio.sleep(5)
-        await world.executing("g")[0].request("unprotect", "g")
-    await asyncio.sleep(30)
-    assert len(world.with_qemu("g")) == 1
 
 
 async def a_host_returns_around_the_start_of_its_guest(world):
@@ -244,6 +237,53 @@ async def a_keeper_with_another_device_feeds_the_armed_one(world):
     assert (nodes_of(world, "g"), world.resets) == ([1], [])
 
 
+async def two_drains_choose_different_hosts(world):
+    for needs in ({"apart": "pair"}, {"mebibytes": 6144}):
+        names = [f"{min(needs)}{node}" for node in (1, 2)]
+        for node, name in enumerate(names, 1):
+            await world.add_guest(name, node, hosts=(node, 3, 4), **needs)
+        await asyncio.gather(drain(world.hosts[1]), drain(world.hosts[2]))
+        assert sorted(nodes_of(world, name) for name in names) == [[3], [4]], "GUEST-8"
+
+
+two_drains_choose_different_hosts.hosts = 4
+
+
+async def an_interrupted_migration_frees_its_destination(world):
+    await world.add_guest("busy", 1, mebibytes=6144)
+    await world.add_guest("g", 2, mebibytes=6144)
+    world.never_converge.add("busy")
+    await world.hosts[1].request("drain")
+    with pytest.raises(ClusterError, match="MiB of memory"):
+        await world.hosts[2].request("migrate", "g")
+    with faults.service_crashes(world, world.hosts[1]):
+        await asyncio.sleep(10)
+    await world.hosts[2].request("migrate", "g")
+
+
+async def a_start_just_after_a_stop_counts(world):
+    await world.add_guest("g", 1)
+    host = world.hosts[1]
+    for stop, asked in ((host.request, 1), (host.request, 2), (partial(virsh, host), 1)):
+        await stop("stop", "g")
+        await asyncio.sleep(0.005)
+        await world.hosts[asked].request("start", "g")
+        await runs_within(world, "g", 10)
+        await asyncio.sleep(5)
+
+
+async def a_forgotten_fence_continues_no_guest_that_was_unprotected(world):
+    await world.add_guest("g", 1)
+    world.hosts[1].fail_mount = lambda: None
+    with faults.isolated(world, world.hosts[1]):
+        await runs_within(world, "g", 110, not_on=1)
+        await asyncio.sleep(5)
+        await world.executing("g")[0].request("unprotect", "g")
+        world.history += [Fenced(9, number, "keyed", 0) for number in range(64)]
+    await asyncio.sleep(30)
+    assert len(world.with_qemu("g")) == 1
+
+
 STORIES = (
     an_old_definition_that_is_stored_again_starts_no_old_image,
     an_edit_of_the_disks_counts_after_a_shutdown,
@@ -253,7 +293,6 @@ STORIES = (
     slow_images_delay_no_other_guest,
     a_start_does_not_pass_over_a_home_that_records_nothing,
     a_halted_guest_continues_when_its_damaged_record_is_removed,
-    a_fenced_host_continues_no_guest_that_was_unprotected,
     a_host_returns_around_the_start_of_its_guest,
     a_guest_that_stands_still_is_shown,
     a_late_admission_gives_no_guest_up,
@@ -262,4 +301,8 @@ STORIES = (
     a_drain_waits_for_a_guest_that_arrives,
     small_guests_leave_first_before_a_shutdown,
     a_keeper_with_another_device_feeds_the_armed_one,
+    two_drains_choose_different_hosts,
+    an_interrupted_migration_frees_its_destination,
+    a_start_just_after_a_stop_counts,
+    a_forgotten_fence_continues_no_guest_that_was_unprotected,
 )

@@ -138,6 +138,13 @@ class Store:
             raise OSError(errno.EIO, "the mount has failed")
         return True
 
+    async def decide(self, changed):
+        await self.write_mark()
+        new = changed(Records({uuid: it for uuid, it in self._world.records.items() if not isinstance(it, str)}, {}))
+        self._world.store(self._host, new.uuid, replace(new, version=new.version + 1))
+        await asyncio.sleep(self._world.latency())
+        return new
+
     @staticmethod
     def is_same(present, old):
         return present == old

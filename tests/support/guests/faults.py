@@ -349,6 +349,7 @@ def check_end(world, touched):
             f"GUEST-2: a guest stands still on host {host.node}"
         )
     for uuid, record in world.records.items():
+        assert not record.destination, f"GUEST-2: {uuid} still reserves memory on host {record.destination}"
         if world.executing(uuid):
             assert shown[uuid].state in ("running", "stopping"), f"GUEST-2: {uuid} runs, and is {shown[uuid]}"
             assert record.runner_on(world.executing(uuid)[0].node), f"GUEST-1: {uuid} runs without a runner"

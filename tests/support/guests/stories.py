@@ -659,4 +659,5 @@ BY_BOTH = (a_second_fence_method_needs_a_watchdog,)  # fmt: skip
 
 
 def tell(story, seed=0):
-    faults.play(story, seed, fencing="power" if story in BY_POWER else "both" if story in BY_BOTH else "keys")
+    fencing = "power" if story in BY_POWER else "both" if story in BY_BOTH else "keys"
+    faults.play(story, seed, getattr(story, "hosts", 3), fencing)

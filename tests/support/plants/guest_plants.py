@@ -177,5 +177,17 @@ PLANTS = (
         "a_replaced_edit_counts_as_recorded", "GUEST-9", definition, "to_record", "digest(stored.xml).__ne__", "None",
         chores.an_edit_before_a_hot_plug_is_kept,
     ),
+    Plant(
+        "a_destination_is_not_counted", "GUEST-8", Placement, "__init__", "guest.destination", "0",
+        chores.two_drains_choose_different_hosts,
+    ),
+    Plant(
+        "a_new_incarnation_continues_a_guest", "GUEST-1", Service, "_judge_halted", "elif own is None", "elif False",
+        chores.a_forgotten_fence_continues_no_guest_that_was_unprotected,
+    ),
+    Plant(
+        "a_late_end_undoes_a_start", "GUEST-2", Requests, "_start", "await self._wait_for_end", "",
+        chores.a_start_just_after_a_stop_counts,
+    ),
 )  # fmt: skip
 BY_BUG = {each.bug: each for each in PLANTS}

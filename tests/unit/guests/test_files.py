@@ -48,6 +48,16 @@ def test_a_record_is_replaced_only_if_it_has_not_changed(kept):
     assert asyncio.run(kept.read()) == ({}, {})
 
 
+def test_a_decision_sees_the_last_write_of_another_host(kept):
+    other = Store()
+    other.mountpoint = kept.mountpoint
+    asyncio.run(kept.replace(UUID, None, GUEST))
+    for host in (kept, other, kept):
+        asyncio.run(host.decide(lambda found: replace(found.guests[UUID], priority=found.guests[UUID].priority + 1)))
+        time.sleep(0.02)
+    assert asyncio.run(kept.read()).guests[UUID] == replace(GUEST, priority=3, version=4)
+
+
 def test_a_record_that_has_the_inode_of_an_earlier_one_is_read_again(kept, tmp_path):
     asyncio.run(kept.replace(UUID, None, GUEST))
     asyncio.run(kept.read())
