@@ -188,6 +188,43 @@ def a_former_definition_is_stored_again(hosts):
     assert "GUEST_EDIT_KEPT" in health(hosts)
 
 
+def disks_change_while_the_service_does_not_look(hosts):
+    """GUEST-4"""
+
+    def is_shown(words):
+        until(words, lambda: any(words in each.why + each.risk for each in hosts.overview().guests))
+
+    def host_dies_after(image, *command):
+        node = host_of(hosts)
+        os.kill(processes(hosts, node, SERVICE)[0], signal.SIGSTOP)
+        hosts.virsh(node, *command)
+        hosts.kill(node)
+        until("the refusal", lambda: any(image in each.why for each in hosts.overview().guests), 90)
+        hosts.corral("guest", "stop", NAME)
+        hosts.bring_back(node)
+        hosts.corral("guest", "start", NAME)
+        assert image in hosts.virsh(host_of(hosts), "domblklist", NAME)
+
+    former, overlay, copy = hosts.directory / "former.xml", f"{PLACE}/other/overlay", f"{PLACE}/web/disk-second"
+    former.write_text(hosts.virsh(host_of(hosts), "dumpxml", "--inactive", NAME))
+    (hosts.datastore(1) / "other").mkdir()
+    options = "--disk-only", "--no-metadata", "--diskspec", f"vda,file={overlay}"
+    host_dies_after("other/overlay", "snapshot-create-as", NAME, *options)
+    hosts.virsh(host_of(hosts), "blockcopy", NAME, "vda", copy, "--wait", "--transient-job")
+    is_shown(copy)
+    host_dies_after(copy, "blockjob", NAME, "vda", "--pivot")
+
+    node = host_of(hosts)
+    os.kill(service := processes(hosts, node, SERVICE)[0], signal.SIGSTOP)
+    hosts.virsh(node, "define", str(former))
+    os.kill(qemu_of(hosts, node, "web"), signal.SIGKILL)
+    until("the end", lambda: "shut off" in hosts.virsh(node, "domstate", NAME))
+    os.kill(service, signal.SIGCONT)
+    is_shown("name different disks")
+    hosts.corral("guest", "start", "--force", NAME)
+    assert copy in hosts.virsh(host_of(hosts), "domblklist", NAME)
+
+
 def a_guest_that_cannot_return_fails_no_command(hosts):
     node = host_of(hosts)
     hosts.corral("node", "standby", str(node))
@@ -257,8 +294,9 @@ def the_dashboard(hosts):
 
 STEPS = (
     refusals, virsh_is_respected, crashes, restarts_end_no_guest, a_stop_does_not_wait_for_the_datastore, snapshots,
-    a_former_definition_is_stored_again, a_guest_that_cannot_return_fails_no_command, damage_and_a_full_datastore,
-    a_power_failure_of_all_hosts, the_dashboard,
+    a_former_definition_is_stored_again, disks_change_while_the_service_does_not_look,
+    a_guest_that_cannot_return_fails_no_command, damage_and_a_full_datastore, a_power_failure_of_all_hosts,
+    the_dashboard,
 )  # fmt: skip
 
 

@@ -92,4 +92,9 @@ class Admission:
         if start is Start.MIGRATION:
             return ""
         files = replace(given, backing=known.backing if is_known else {}, backups=known.backups)
-        return await service.store.doubt(files, service.records.disks_beside(given.uuid))
+        in_use = service.records.disks_beside(given.uuid)
+        if reason := await service.store.doubt(files, in_use):
+            return reason
+        mountpoints = [each.path for each in service.local.mounts.values()]
+        may_be_behind = guest.recorded_at and guest.home not in (0, service.me.node)
+        return await service.store.late_overlay(guest, mountpoints, in_use) if may_be_behind else ""

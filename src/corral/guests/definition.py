@@ -88,7 +88,13 @@ def parse(xml: str) -> Definition:
         if (path := _attribute(disk, "source", "file")) and disk.find("readonly") is None
     }
     uuid, name, memory = root.findtext("uuid", ""), root.findtext("name", ""), int(root.findtext("memory", "0")) << 10
-    return Definition(uuid, name, xml, memory, disks, obstacle=next(_obstacles(root), ""), cpu=_cpu(root))
+    obstacle, mirrors = next(_obstacles(root), ""), tuple(filter(None, map(_mirror, root.iterfind("devices/disk"))))
+    return Definition(uuid, name, xml, memory, disks, obstacle=obstacle, cpu=_cpu(root), mirrors=mirrors)
+
+
+def _mirror(disk: Element) -> str:
+    """Returns the file that a block job is about to put in place of a disk, or ""."""
+    return _attribute(disk, "mirror/source", "file")
 
 
 def _cpu(root: Element) -> str:
@@ -101,7 +107,7 @@ def _obstacles(root: Element) -> Iterator[str]:
     for disk in root.iterfind("devices/disk"):
         target = _attribute(disk, "target", "dev")
         if disk.find("mirror") is not None:
-            yield f"a block job is about to replace its disk {target}"
+            yield f"a block job is about to replace its disk {target} with {_mirror(disk) or 'another image'}"
         if disk.get("type") != "file" and disk.find("source") is not None:
             yield f"its disk {target} has the type {disk.get('type')}, and is not a file on a datastore"
     for path in PASSED_THROUGH:
@@ -206,8 +212,10 @@ def digest(content: str | bytes) -> str:
 
 
 def is_recorded(content: str | bytes, definition: Definition) -> bool:
-    """Returns whether a record has or had this XML, or these packed snapshots."""
-    return content in (definition.xml, definition.snapshots) or digest(content) in definition.recorded
+    """Returns whether a record has or had this XML, or these packed snapshots. The persistent definition of its home
+    counts too."""
+    digests = (*definition.recorded, definition.stored_digest)
+    return content in (definition.xml, definition.snapshots) or digest(content) in digests
 
 
 def is_part(packed: bytes, whole: bytes) -> bool:
@@ -249,12 +257,15 @@ def to_record(old: Definition, copy: Copy) -> Definition | None:
         return None
     disks = {*new.disks.values()}
     beside = {each for each in copy.backups if dirname(each) in map(dirname, disks)}
-    recorded, stored_disks = old.recorded if new.xml == old.xml else _after(old.xml, old.recorded), None
+    recorded = old.recorded if new.xml == old.xml else _after(old.xml, old.recorded)
+    stored_disks, stored_digest = None, ""
     if stored and stored.disks != new.disks:  # Its edits are not in the record any more (GUEST-9).
-        recorded, stored_disks = tuple(filter(digest(stored.xml).__ne__, recorded)), stored.disks
+        stored_disks, stored_digest = stored.disks, digest(stored.xml)
+        recorded = tuple(filter(stored_digest.__ne__, recorded))
     return replace(
         new, cpu=live.cpu if live else "", snapshots=old.snapshots, lacks_snapshots=False,
         backups=tuple(sorted({*old.backups, *beside} - disks)), recorded=recorded, stored_disks=stored_disks,
+        stored_digest=stored_digest, was_running=bool(live), running_backup=copy.backups,
     )  # fmt: skip
 
 
@@ -262,8 +273,14 @@ def for_restart(live: Definition, stored: Definition) -> Definition:
     """Chooses the definition for a restart of a running guest. It prefers `stored`, which has the edits of the
     operator, and returns `live` if `stored` lacks a disk that is in use (GUEST-4)."""
     if live.disks.items() <= stored.disks.items():
-        return replace(stored, obstacle=live.obstacle or stored.obstacle)
+        return replace(stored, obstacle=live.obstacle or stored.obstacle, mirrors=live.mirrors)
     return live
+
+
+def replaces_disk(new: Definition, old: Definition) -> bool:
+    """Returns whether `new` lacks an image of `old`, and has another one instead."""
+    images, former = {*new.disks.values()}, {*old.disks.values()}
+    return bool(images - former and former - images)
 
 
 def format_of(xml: str, target: str) -> str:

@@ -38,7 +38,7 @@ class Facts(NamedTuple):
     should write into the records."""
 
     now: float
-    time_of_day: int
+    time_of_day: float
     is_current: bool
     me: Host
     runner: Runner
@@ -124,7 +124,7 @@ class Restarter:
 
     def _with_own(self, facts: Facts, guest: Guest) -> Guest:
         """Updates a record with the state of its guest on this host."""
-        me, template = facts.me, facts.runner
+        me, template, old = facts.me, facts.runner, guest
         if guest.starter == me.node and guest.uuid not in facts.starting:
             guest = replace(guest, starter=0)
         if guest.destination and guest.home == me.node and guest.uuid not in facts.migrating:
@@ -144,6 +144,9 @@ class Restarter:
                 guest = replace(guest, attempts=())
         if guest.home == me.node and guest.uuid in facts.definitions:  # GUEST-4
             guest = replace(guest, definition=facts.definitions[guest.uuid])
+            is_seen = (domain and domain.is_up) or not guest.definition.was_running
+            if is_seen and guest != old:
+                guest = replace(guest, recorded_at=facts.time_of_day)
         return guest
 
     def _with_others(self, facts: Facts, guest: Guest) -> Guest:
@@ -236,6 +239,7 @@ def _is_adopted(facts: Facts, placement: Placement, guest: Guest) -> bool:
 def _reserved(facts: Facts, guest: Guest) -> Guest:
     restarts = guest.restarts
     if guest.end:
-        restarts = (*restarts, Restart(facts.time_of_day, guest.home, facts.me.node, guest.reason))[-RESTARTS_KEPT:]
+        restart = Restart(int(facts.time_of_day), guest.home, facts.me.node, guest.reason)
+        restarts = (*restarts, restart)[-RESTARTS_KEPT:]
     attempts = (*guest.attempts, facts.me.node)[-ATTEMPTS_KEPT:]
     return replace(guest, starter=facts.me.node, attempts=attempts, restarts=restarts)

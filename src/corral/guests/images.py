@@ -1,27 +1,32 @@
 """Examines and creates the images of a guest. These functions block, because they read datastores.
 
 libvirt runs no hook for a snapshot or a block job, so a host may fail before it has recorded one. Both leave a trace in
-the files, and `doubt` looks for that before a start (GUEST-4).
+the files, and `doubt` and `late_overlay` look for that before a start (GUEST-4).
 """
 
 import os
 import struct
 import subprocess
+from collections import deque
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import cache
+from itertools import islice
 from typing import Final
 
 from msgspec.structs import replace
 
 from corral import ClusterError
 from corral.guests import definition as definitions
-from corral.guests.hook import is_below
-from corral.guests.records import Definition
+from corral.guests.hook import DIRECTORY, is_below
+from corral.guests.records import Definition, Guest
 
 HEADER: Final = struct.Struct(">4s4xQI")  # A qcow2 image begins with its magic, and the place of its backing file.
 PATH_MAX: Final = 1023
 CHAIN_MAX: Final = 100
+SEARCH_MAX: Final = 2000  # The search for an overlay looks at so many names on each datastore.
+SNAPSHOT_S: Final = 600  # An overlay is created at most this long before the last write to the disk below it.
+NEWER: Final = "the overlay {} may have newer data than its disk; remove it if it is not in use"
 
 
 def backing_file(path: str) -> str:
@@ -53,6 +58,12 @@ def _durable_time(path: str, known: int = 0) -> int:
 def _datastore_of(path: str, places: Mapping[str, str]) -> str:
     found = [place for place in places if is_below(path, place)]
     return places[max(found)] if found else ""
+
+
+def likely_datastores(definition: Definition, places: Mapping[str, str]) -> frozenset[str]:
+    """Returns the datastores that are known for a guest, or that its paths name. It does not block."""
+    named = (_datastore_of(each.path, places) for each in definitions.files(definition.xml))
+    return frozenset((*definition.datastores, *named))
 
 
 def examine(definition: Definition, places: Mapping[str, str], in_use: Collection[str]) -> Definition:
@@ -149,7 +160,7 @@ def doubt(definition: Definition, in_use: Collection[str]) -> str:
         if not os.path.exists(path) or os.stat(path).st_mtime_ns != changed:
             return f"its backing file {path} has changed, as after a commit that was not recorded"
     for path in overlays(definition, in_use):
-        return f"the overlay {path} may have newer data than its disk; remove it if it is not in use"
+        return NEWER.format(path)
     return ""
 
 
@@ -164,6 +175,62 @@ def overlays(definition: Definition, in_use: Collection[str]) -> Iterator[str]:
             with suppress(FileNotFoundError):
                 if (below := backing_file(path)) and os.path.realpath(below) in disks:
                     yield path
+
+
+def late_overlay(guest: Guest, mountpoint: str, in_use: Collection[str]) -> str:
+    """Searches a datastore for an overlay of a guest's disk that is newer than its record. Returns a sentence about it,
+    or "". An older overlay is harmless, because the home has seen since then that the guest does not use it."""
+    known = guest.definition
+    disks = [*filter(os.path.exists, known.disks.values())]
+    created = min(map(os.path.getmtime, disks), default=guest.recorded_at) - SNAPSHOT_S
+    harmless = {*in_use, *known.backups, *known.running_backup}
+    for path in (each for each in _in_changed_directories(mountpoint, created) if each not in harmless):
+        with suppress(OSError):
+            is_late = os.path.getmtime(path) >= max(created, guest.recorded_at) and not _is_among(path, harmless)
+            if is_late and (below := backing_file(path)) and any(os.path.samefile(below, each) for each in disks):
+                return NEWER.format(path)
+    return ""
+
+
+def _is_among(path: str, others: Iterable[str]) -> bool:
+    """Returns whether a file is one of `others`, which may reach its directory through a link or a bind mount."""
+    directory, name = os.path.split(path)
+    places = (place for place, other in map(os.path.split, others) if other == name)
+    return any(os.path.samefile(directory, each) for each in filter(os.path.isdir, places))
+
+
+def _in_changed_directories(top: str, since: float) -> Iterator[str]:
+    """Yields the files in those directories below `top` that have changed since a time, level by level."""
+    waiting, left = deque([top]), SEARCH_MAX
+    while waiting and left:
+        with suppress(OSError):
+            status = os.stat(directory := waiting.popleft())
+            has_changed, has_directories = status.st_mtime >= since, status.st_nlink != 2
+            if has_changed or has_directories:
+                with os.scandir(directory) as entries:
+                    found = [each for each in islice(entries, left) if each.name != DIRECTORY]
+                left -= len(found)
+                waiting += (each.path for each in found if each.is_dir(follow_symlinks=False))
+                yield from (each.path for each in found if has_changed and each.is_file(follow_symlinks=False))
+
+
+def is_successor(new: Definition, guest: Guest) -> bool:
+    """Returns whether the files show that a guest has moved from its recorded disks to those of `new`, by a snapshot, a
+    commit or a copy. That is also assumed if the recorded disks were deleted."""
+    known = guest.definition
+    former, present = ({*map(os.path.realpath, each.disks.values())} for each in (known, new))
+    mirrors = {*map(os.path.realpath, known.mirrors)}
+    times = {os.path.realpath(path): changed for path, changed in known.backing.items()}
+
+    def has_sign(path: str) -> bool:
+        with suppress(OSError):
+            chain = {path, *map(os.path.realpath, _chain(path))}
+            is_snapshot = chain & former and os.path.getmtime(path) >= guest.recorded_at
+            is_commit = any(os.stat(each).st_mtime_ns != times[each] for each in chain & times.keys())
+            return bool(is_snapshot or is_commit or chain & mirrors)
+        return False
+
+    return all(map(has_sign, present - former)) or not any(map(os.path.exists, former - present))
 
 
 def confirmed(definition: Definition, in_use: Collection[str]) -> Definition:

@@ -37,6 +37,7 @@ from corral.guests.store import Store
 
 LIMIT_S: Final = 3  # The work that takes longer is continued in the next step.
 UNEXAMINED: Final = "its new disks are not examined yet"
+DISPUTED: Final = "its record and its stored definition name different disks"
 
 log = logging.getLogger("corral.guests")
 
@@ -57,7 +58,7 @@ class Recorder:
         self.busy: Final[set[str]] = set()
         self.migrating: Final[set[str]] = set()
         self.suspicious: Final[set[str]] = set()
-        self._examinations: Final[dict[str, tuple[Definition, asyncio.Future[Definition]]]] = {}
+        self._examinations: Final[dict[str, tuple[Definition, asyncio.Future[Definition | None]]]] = {}
         self._errors: dict[str, Finding] = {}
         self.findings: tuple[Finding, ...] = ()
 
@@ -69,43 +70,61 @@ class Recorder:
         self.suspicious.intersection_update(own)
         for uuid in self._examinations.keys() - own.keys():
             self._examinations.pop(uuid)[1].cancel()
-        self._errors, found, unchanged = {}, {}, []
+        self._errors, found = {}, dict[str, Definition]()
         with suppress(corral.ClusterError, OSError):
             async with asyncio.timeout(LIMIT_S):
-                names = {uuid: seen.domains[uuid].name for uuid in own if uuid in seen.domains}
-                copies = await self._hypervisor.copies(names) if names else {}
-                copies = {uuid: it for uuid, it in copies.items() if seen.domains[uuid].is_up == (it.live is not None)}
-                coming = {uuid: new for uuid, it in copies.items() if (new := _coming(own[uuid], me, it, seen))}
-                found = {uuid: new for uuid, it in coming.items() if (new := _unexamined(own[uuid], me, it))}
-                for uuid, copy in copies.items():
-                    guest = own[uuid]
-                    with self._reporting(guest, CANNOT_START, "its definition cannot be recorded"):
-                        if stored := _outdated(guest, me, copy, seen):
-                            await self._restore_disks(guest, stored)
-                        elif uuid in coming and (new := await self._changed(me, guest, copy, coming[uuid], records)):
-                            found[uuid] = new
-                        elif copy.live and guest.definition.backing and self._has_datastores(guest):
-                            unchanged.append(guest.definition)
-                for guest in (each for uuid, each in own.items() if uuid not in names):
-                    if self._hypervisor.is_defined(guest.name):
-                        continue  # An operator has just defined it anew (GUEST-9).
-                    found[guest.uuid] = replace(guest.definition, lacks_snapshots=bool(guest.definition.snapshots))
-                    with self._reporting(guest, CANNOT_START, "it cannot be defined"):
-                        await self._hypervisor.define(guest.definition.xml)
-                if unchanged:
-                    found = {each.uuid: each for each in await self._store.refreshed(unchanged)} | found
+                await self._collect(found, me, own, records, seen)
         return found
+
+    async def _collect(
+        self, found: dict[str, Definition], me: int, own: Mapping[str, Guest], records: Records, seen: Observation
+    ) -> None:
+        """Adds the definitions of the guests in `own` to `found`, which is safe to record whenever this is
+        cancelled."""
+        names = {uuid: seen.domains[uuid].name for uuid in own if uuid in seen.domains}
+        copies = await self._hypervisor.copies(names) if names else {}
+        copies = {uuid: it for uuid, it in copies.items() if seen.domains[uuid].is_up == (it.live is not None)}
+        own = {uuid: _with_stop(guest, me, seen) for uuid, guest in own.items()}
+        coming = {uuid: new for uuid, it in copies.items() if (new := _coming(own[uuid], me, it))}
+        found |= {uuid: new for uuid, it in coming.items() if (new := _unexamined(own[uuid], me, it))}
+        unchanged = []
+        for uuid, copy in copies.items():
+            guest = own[uuid]
+            with self._reporting(guest, CANNOT_START, "its definition cannot be recorded"):
+                if _is_outdated(guest.definition, copy):
+                    await self._restore_disks(guest)
+                elif uuid in coming and (new := await self._changed(me, guest, copy, coming[uuid], records)):
+                    found[uuid] = new
+                elif copy.live and guest.definition.backing and self._has_datastores(guest) and uuid not in found:
+                    unchanged.append(guest.definition)
+        for uuid, guest in own.items():
+            # An operator may have just defined a missing guest anew (GUEST-9).
+            if uuid not in names and not self._hypervisor.is_defined(guest.name):
+                known = records.guests[uuid].definition
+                found[uuid] = replace(known, lacks_snapshots=bool(known.snapshots))
+                with self._reporting(guest, CANNOT_START, "it cannot be defined"):
+                    await self._hypervisor.define(known.xml)
+        if unchanged:
+            found |= {each.uuid: each for each in await self._store.refreshed(unchanged)}
 
     def _has_datastores(self, guest: Guest) -> bool:
         return self._local.mounts.keys() >= {*guest.definition.datastores}
 
-    async def _restore_disks(self, guest: Guest, stored: Definition) -> None:
-        """Saves libvirt's persistent definition of a failed guest in a file, and defines the guest from its record. If
-        the guest has failed during a block job, both may have the wrong disks, so an operator must decide (GUEST-4)."""
+    async def _restore_disks(self, guest: Guest) -> None:
+        """Defines a failed guest from its record. If it has failed during a block job, the record may have the wrong
+        disks too, so an operator must decide (GUEST-4). A host that lacks a datastore could not examine the result."""
         known = guest.definition
-        if not (known.obstacle and definitions.parse(known.xml).obstacle):
-            self._keep(guest, stored.xml)
-            await self._hypervisor.define(known.xml)
+        if self._has_datastores(guest) and not (known.obstacle and definitions.parse(known.xml).obstacle):
+            await self._redefine(guest, known.xml)
+
+    async def _redefine(self, guest: Guest, xml: str) -> None:
+        """Replaces libvirt's persistent definition of a guest, and saves that in a file. It is read again first,
+        because it may have been edited while other guests were examined (GUEST-9)."""
+        if (copy := (await self._hypervisor.copies({guest.uuid: guest.name})).get(guest.uuid)) is None:
+            raise corral.ClusterError("libvirt does not report it")
+        if copy.stored and copy.stored.xml != xml:
+            self._keep(guest, copy.stored.xml)
+        await self._hypervisor.define(xml)
 
     async def _changed(self, me: int, guest: Guest, copy: Copy, new: Definition, records: Records) -> Definition | None:
         """Completes `new` with the snapshots and the files of the guest, and returns None if the record needs no
@@ -113,7 +132,7 @@ class Recorder:
         old = guest.definition
         is_admitted = guest.home == me or guest.runner_on(me)
         if copy.live and (copy.stored is None or (not is_admitted and new.xml == copy.live.xml)):
-            await self._hypervisor.define(new.xml)  # The stored definition is missing, or may have former disks.
+            await self._redefine(guest, new.xml)  # The stored definition is missing, or may have former disks.
         if old.snapshots and (old.lacks_snapshots or guest.home != me):
             new = definitions.with_snapshots(new, definitions.united(old.snapshots, copy.snapshots))
             new = replace(new, lacks_snapshots=not await self._define_snapshots(guest))
@@ -123,10 +142,13 @@ class Recorder:
         is_due = guest.uuid in self.suspicious or bool(copy.live and not self._has_datastores(guest))
         if is_same and not (new.obstacle or old.obstacle or is_due):
             new = replace(new, datastores=old.datastores, backing=old.backing)
-            return None if new == old else new
-        if is_same and not copy.live and not self._has_datastores(guest):
+            return None if new == old and _is_recorded_as_seen(guest, me, copy) else new
+        can_wait = (is_same and old.obstacle != UNEXAMINED) or _needs_proof(old, new)
+        if can_wait and not copy.live and not self._has_datastores(guest):
             return None
-        new = await self._examined(new, records)
+        if (examined := await self._examined(guest, replace(new, datastores=old.datastores), records)) is None:
+            return None
+        new = examined
         if is_same and new.obstacle and not self._has_datastores(guest):
             return None  # The mount has just failed, which must not keep the guest from starting elsewhere.
         # The same chain of a stopped guest keeps its times, so that a commit that was not recorded is still noticed.
@@ -134,13 +156,19 @@ class Recorder:
         has_same_files |= new.disks == old.disks and bool(new.obstacle)  # The chain may not have been readable.
         return replace(new, backing=old.backing) if has_same_files and not copy.live else new
 
-    async def _examined(self, new: Definition, records: Records) -> Definition:
-        """Returns a definition with its datastores and backing files. The examination goes on if the caller is
-        cancelled. Until it ends, later calls for that guest raise ClusterError, so that other guests are not
-        delayed."""
+    async def _examined(self, guest: Guest, new: Definition, records: Records) -> Definition | None:
+        """Returns a definition with its datastores and backing files, or None if its disks may be older than the
+        recorded ones. The examination goes on if the caller is cancelled. Until it ends, later calls for that guest
+        raise ClusterError, so that other guests are not delayed."""
+
+        async def examine(places: Mapping[str, str]) -> Definition | None:
+            if _needs_proof(guest.definition, new) and not await self._store.is_successor(new, guest, places):
+                return None
+            return await self._store.examine(new, places, records.disks_beside(new.uuid))
+
         given, work = self._examinations.get(new.uuid, (None, None))
         if work is None or (work.done() and given != new):
-            work = asyncio.ensure_future(self._store.examine(new, self._local.places(), records.disks_beside(new.uuid)))
+            work = asyncio.ensure_future(examine(self._local.places()))
             self._examinations[new.uuid] = new, work
             self.suspicious.add(new.uuid)
             await asyncio.wait([work])
@@ -218,9 +246,22 @@ class Recorder:
         await self._hypervisor.define(guest.definition.xml)
 
 
-def _coming(guest: Guest, me: int, copy: Copy, seen: Observation) -> Definition | None:
+def _with_stop(guest: Guest, me: int, seen: Observation) -> Guest:
+    """Applies a stop on purpose to the definition in a record that does not have this stop yet."""
+    is_stopped = guest.runner_on(me) and seen.testimony and seen.testimony.ends.get(guest.uuid) is End.STOPPED
+    return replace(guest, definition=rules.after_stop(guest.definition)) if is_stopped else guest
+
+
+def _is_recorded_as_seen(guest: Guest, me: int, copy: Copy) -> bool:
+    """Returns False for a guest that has just begun to run here, or has run without the service. Its record then needs
+    a new `recorded_at`, even if its definition is the same."""
+    own = guest.runner_on(me)
+    return not copy.live or bool(own and own.is_up and own.is_watched)
+
+
+def _coming(guest: Guest, me: int, copy: Copy) -> Definition | None:
     """Returns the definition in the local libvirt that belongs into a guest's record, or None if there is none now."""
-    if _outdated(guest, me, copy, seen) or (new := definitions.to_record(guest.definition, copy)) is None:
+    if _is_outdated(guest.definition, copy) or (new := definitions.to_record(guest.definition, copy)) is None:
         return None
     is_leaving = guest.starter not in (0, me) or any(each.is_incoming for each in guest.runners_beside(me))
     # The next home may have an earlier definition, which would replace this one (GUEST-9).
@@ -229,21 +270,30 @@ def _coming(guest: Guest, me: int, copy: Copy, seen: Observation) -> Definition 
 
 def _unexamined(guest: Guest, me: int, new: Definition) -> Definition | None:
     """Returns `new` with an obstacle to a restart, for the time until its files are examined. Returns None if the
-    record can wait for that, because the disks are the same and no block job has begun."""
+    record can wait for that, because the disks are the same and no block job has begun. If `new` may have former
+    disks, the recorded definition stays, and gets the obstacle."""
     old = rules.with_home(guest, me).definition
+    if _needs_proof(old, new):
+        recorded, stored = (", ".join(each.disks.values()) for each in (old, new))
+        obstacle = f"{DISPUTED}: the record has {recorded}, and libvirt has {stored}"
+        return replace(old, obstacle=obstacle, stored_disks=new.disks)
     if (new.disks, new.stored_disks) == (old.disks, old.stored_disks) and new.obstacle in ("", old.obstacle):
         return None
     backing = old.backing if new.disks == old.disks else {}
-    return replace(new, obstacle=new.obstacle or UNEXAMINED, backing=backing, lacks_snapshots=old.lacks_snapshots)
+    new = replace(new, datastores=old.datastores, backing=backing, lacks_snapshots=old.lacks_snapshots)
+    return replace(new, obstacle=new.obstacle or UNEXAMINED)
 
 
-def _outdated(guest: Guest, me: int, copy: Copy, seen: Observation) -> Definition | None:
-    """Returns libvirt's persistent definition of a failed guest, if that lacks a disk which the guest was using. After
-    a deliberate stop, the persistent definition is valid, as for any guest of libvirt."""
-    if copy.live or copy.stored is None or copy.stored.disks != guest.definition.stored_disks:
-        return None
-    is_stopped = guest.runner_on(me) and seen.testimony and seen.testimony.ends.get(guest.uuid) is End.STOPPED
-    return None if is_stopped else copy.stored
+def _needs_proof(old: Definition, new: Definition) -> bool:
+    """Returns whether a guest has failed, and libvirt has other disks for it than were last seen in use. They may come
+    from a snapshot or a block job, but also from a former XML that was defined again (GUEST-4)."""
+    return old.was_running and not new.was_running and definitions.replaces_disk(new, old)
+
+
+def _is_outdated(known: Definition, copy: Copy) -> bool:
+    """Returns whether libvirt's persistent definition of a failed guest is known to lack a disk that was in use."""
+    is_known = copy.stored is not None and copy.stored.disks == known.stored_disks
+    return is_known and not copy.live and not known.obstacle.startswith(DISPUTED)
 
 
 def _is_own(guest: Guest, me: int, seen: Observation) -> bool:

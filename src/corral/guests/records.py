@@ -51,7 +51,11 @@ class Definition(msgspec.Struct, frozen=True):
     first.
 
     If libvirt's persistent definition lacks a disk of the running guest, `xml` is the running definition, and
-    `stored_disks` has the disks of the persistent definition. Otherwise `stored_disks` is None."""
+    `stored_disks` has the disks of the persistent definition. Otherwise `stored_disks` is None. `stored_digest` is the
+    digest of such a persistent definition, if the present home has it.
+
+    `was_running` is set if the home has read this definition from the running guest, and no stop on purpose has
+    followed. Its block jobs then wrote to the files in `mirrors`, and its backup to those in `running_backup`."""
 
     uuid: str
     name: str
@@ -68,6 +72,10 @@ class Definition(msgspec.Struct, frozen=True):
     backups: tuple[str, ...] = ()
     recorded: tuple[str, ...] = ()
     stored_disks: dict[str, str] | None = None
+    stored_digest: str = ""
+    was_running: bool = False
+    mirrors: tuple[str, ...] = ()
+    running_backup: tuple[str, ...] = ()
 
 
 class Copy(NamedTuple):
@@ -118,7 +126,8 @@ class Guest(msgspec.Struct, frozen=True):
 
     Guests with the same `apart` avoid each other. If `hosts` is not empty, the guest may run only there. `returns_to`
     is the host that the guest has left for a maintenance. `destination` is the host that its home has chosen for a
-    migration."""
+    migration. `recorded_at` is the time of day at which its home has last recorded its state, or 0 if that is unknown.
+    It is compared only with the times of files."""
 
     definition: Definition
     home: int
@@ -135,6 +144,7 @@ class Guest(msgspec.Struct, frozen=True):
     hosts: tuple[int, ...] = ()
     returns_to: int = 0
     destination: int = 0
+    recorded_at: float = 0
 
     @property
     def uuid(self) -> str:

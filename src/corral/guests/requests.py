@@ -176,6 +176,7 @@ class Requests:
                 runners = tuple(each for each in guest.runners if self._service.is_member(each.node))
                 is_same = guest.definition == known
                 guest = replace(guest, runners=runners, definition=confirmed if is_same else guest.definition)
+                guest = guest if runners else replace(guest, recorded_at=0)  # No overlay counts as late any more.
             if guest.wanted is Wanted.ON:
                 return guest if guest.runners or guest.starter else replace(guest, attempts=())
             return replace(guest, wanted=Wanted.ON, attempts=(), end=None, reason="")

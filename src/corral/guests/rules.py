@@ -14,6 +14,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from corral import ClusterError
+from corral.guests.definition import replaces_disk
 from corral.guests.records import Definition, End, Guest, Host, Runner, Wanted
 
 Label = Callable[[int], str]  # It returns the name of a node.
@@ -61,6 +62,8 @@ def admitted(guest: Guest, runner: Runner, start: Start, given: Definition, labe
     # GUEST-4. A start by hand may follow a deliberate stop that is not recorded yet.
     if given.disks == definition.stored_disks and not (start is Start.BY_HAND and guest.runners):
         raise ClusterError("its stored definition lacks a disk that it has used until its failure")
+    if start is Start.BY_SERVICE and definition.was_running and replaces_disk(given, definition):  # GUEST-4
+        raise ClusterError("its stored definition has other disks, which are not examined yet")
     if is_other:
         definition = _superseded(definition)
     guest = replace(guest, definition=definition, runners=(runner,), starter=0, wanted=Wanted.ON)
@@ -70,7 +73,12 @@ def admitted(guest: Guest, runner: Runner, start: Start, given: Definition, labe
 
 def _superseded(recorded: Definition) -> Definition:
     """Returns a definition with an obstacle to a restart, because libvirt has a newer definition with other disks."""
-    return replace(recorded, obstacle="its new disks are not recorded yet", stored_disks=None)
+    return replace(recorded, obstacle="its new disks are not recorded yet", stored_disks=None, was_running=False)
+
+
+def after_stop(recorded: Definition) -> Definition:
+    """Returns a definition after a stop on purpose, which makes libvirt's persistent definition the valid one."""
+    return replace(recorded, was_running=False) if recorded.stored_disks is None else _superseded(recorded)
 
 
 def running(guest: Guest, runner: Runner) -> Guest:
@@ -87,7 +95,7 @@ def with_home(guest: Guest, node: int) -> Guest:
     snapshots and checkpoints in its libvirt."""
     if node == guest.home:
         return guest
-    definition = replace(guest.definition, lacks_snapshots=bool(guest.definition.snapshots))
+    definition = replace(guest.definition, lacks_snapshots=bool(guest.definition.snapshots), stored_digest="")
     returns_to = guest.returns_to * (guest.returns_to != node)
     return replace(guest, home=node, definition=definition, returns_to=returns_to, destination=0)
 
@@ -120,8 +128,8 @@ def ended(guest: Guest, runner: Runner, end: End, label: Label) -> Guest:
     if end is End.UNKNOWN and runner.is_incoming:
         end = End.FAILED
     guest = replace(guest, runners=guest.runners_beside(runner.node))
-    if end is End.STOPPED and guest.definition.stored_disks is not None:
-        guest = replace(guest, definition=_superseded(guest.definition))
+    if end is End.STOPPED:
+        guest = replace(guest, definition=after_stop(guest.definition))
     if guest.wanted is Wanted.STOPPING:
         return guest if guest.runners else replace(guest, wanted=Wanted.OFF)
     if end is End.STOPPED:  # GUEST-3

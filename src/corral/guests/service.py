@@ -246,7 +246,7 @@ class Service:
             return True
         me = replace(self._host(error=""), testimony=seen.testimony)
         facts = Facts(
-            now, int(self.machine.time_of_day()), is_current, me, self.runner(now), self.peers.hosts, records.guests,
+            now, self.machine.time_of_day(), is_current, me, self.runner(now), self.peers.hosts, records.guests,
             seen.domains, found, self._off, starting, self.recorder.migrating, self.label,
         )  # fmt: skip
         plan = self._engine.step(facts)

@@ -4,12 +4,14 @@ A record is replaced under a short `flock`, by a write, an fsync, a rename and a
 needs no lock, and the time of the directory shows whether any record has changed.
 """
 
+import asyncio
 import errno
 import fcntl
 import os
 import re
 import time
 import zlib
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -27,10 +29,10 @@ UUID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 RECORD_MAX: Final = 1 << 20
 RESERVE: Final = 4 << 20  # A file of this size is removed to make room for records on a full datastore.
 REREAD_S: Final = 120  # An edit in place leaves the directory alone, and is found after this time.
+SEARCH_S: Final = 1  # A start waits so long for the search for overlays, because any datastore may hang.
 
 _in_thread: Final = Threads(1)
 # The images may be on other datastores, which can hang while that of the records works.
-_for_images: Final = Threads(4)
 _for_times: Final = Threads(1)
 _for_starts: Final = Threads(4)
 _for_checks: Final = Threads(1)
@@ -73,6 +75,9 @@ class Store:
         self._cached: dict[str, tuple[object, Guest | str]] = {}  # Each record has the stamp of its file.
         self._listed: object = None  # This is the stamp of the directory.
         self._neighbours: Final[dict[str, set[str]]] = {}
+        # Each set of datastores has its own threads, so that one that hangs delays only its own guests.
+        self._for_images: Final = defaultdict[frozenset[str], Threads](lambda: Threads(4))
+        self._for_searches: Final = defaultdict[str, Threads](lambda: Threads(4))
         self._compared_at = -float(REREAD_S)
 
     def _directory(self) -> Path:
@@ -163,17 +168,28 @@ class Store:
         finally:
             os.close(descriptor)
 
-    @_for_images
-    def examine(self, definition: Definition, places: Mapping[str, str], in_use: Collection[str]) -> Definition:
-        return images.examine(definition, places, in_use)
+    async def examine(self, definition: Definition, places: Mapping[str, str], in_use: Collection[str]) -> Definition:
+        in_thread = self._for_images[images.likely_datastores(definition, places)]
+        return await in_thread(images.examine)(definition, places, in_use)
+
+    async def is_successor(self, new: Definition, guest: Guest, places: Mapping[str, str]) -> bool:
+        return await self._for_images[images.likely_datastores(new, places)](images.is_successor)(new, guest)
+
+    async def late_overlay(self, guest: Guest, mountpoints: Sequence[str], in_use: Collection[str]) -> str:
+        async def search(mountpoint: str) -> str:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(SEARCH_S):
+                    return await self._for_searches[mountpoint](images.late_overlay)(guest, mountpoint, in_use)
+            return ""
+
+        return max(await asyncio.gather(*map(search, mountpoints)), default="")
 
     @_for_times
     def refreshed(self, definitions: Sequence[Definition]) -> list[Definition]:
         return [images.refreshed(each) for each in definitions]
 
-    @_for_images
-    def confirmed(self, definition: Definition, in_use: Collection[str]) -> Definition:
-        return images.confirmed(definition, in_use)
+    async def confirmed(self, definition: Definition, in_use: Collection[str]) -> Definition:
+        return await self._for_images[frozenset(definition.datastores)](images.confirmed)(definition, in_use)
 
     @_for_starts
     def doubt(self, definition: Definition, in_use: Collection[str]) -> str:

@@ -10,7 +10,7 @@ from corral import ClusterError, Fenced
 from corral.guests.records import CANNOT_START, KEPT_EDIT, UNCHECKED
 from tests.support.guests import faults
 from tests.support.guests.faults import virsh
-from tests.support.guests.libvirt import SECRET
+from tests.support.guests.libvirt import CD, SECRET
 from tests.support.guests.stories import nodes_of, runs_within
 
 
@@ -284,6 +284,107 @@ async def a_forgotten_fence_continues_no_guest_that_was_unprotected(world):
     assert len(world.with_qemu("g")) == 1
 
 
+async def an_old_definition_that_was_never_seen_starts_no_old_image(world):
+    host = world.hosts[1]
+    for name in ("forced", "corrected"):
+        await world.add_guest(name, 1)
+        former = host.libvirt.domains[name].stored
+        await virsh(host, "switch_image", name, f"/data/new/{name}")
+        await asyncio.sleep(5)
+        with faults.service_stopped(world, host):
+            await asyncio.sleep(5)
+            await virsh(host, "define", former)
+            host.libvirt.crash(host.libvirt.domains[name])
+        await asyncio.sleep(60)
+        assert all(path in world.shown()[name].why for path in (f"/data/{name}", f"/data/new/{name}"))
+        with pytest.raises(ClusterError, match="lacks a disk"):
+            await virsh(host, "start", name)
+        if name == "forced":
+            await host.request("start", name, force=True)
+        else:
+            await virsh(host, "define", former.replace("/data/", "/data/new/"))
+        await runs_within(world, name, 10)
+        assert (former in host.edits.values()) == (name == "forced"), "GUEST-9"
+
+
+async def a_restart_does_not_trust_a_definition_that_was_not_read(world):
+    await world.add_guest("g", 1)
+    host = world.hosts[1]
+    host.service.hypervisor.copies = lambda _: asyncio.sleep(0, {})
+    await virsh(host, "define", host.libvirt.domains["g"].stored.replace("/data/", "/data/old/"))
+    with faults.qemu_crashes(world, host):
+        await runs_within(world, "g", 30)
+
+
+async def a_crash_after_an_unrecorded_snapshot_or_merge_needs_no_operator(world):
+    await world.add_guest("g", 1, hosts=(1,))
+    host = world.hosts[1]
+    for image in ("/data/g.overlay", "/data/g", "/data/other/g.s"):
+        with faults.service_stopped(world, host):
+            await asyncio.sleep(5)
+            await virsh(host, "switch_image", "g", image)
+            host.libvirt.crash(host.libvirt.domains["g"])
+        await runs_within(world, "g", 30)
+        await asyncio.sleep(5)
+
+
+async def a_host_dies_just_after_a_copy_or_a_snapshot_into_another_directory(world):
+    host, images = world.hosts[1], {"copied": "/data/other/copied", "snapped": "/data/other/snapped.s"}
+    for name in images:
+        await world.add_guest(name, 1)
+    await virsh(host, "begin_copy", "copied", images["copied"])
+    await asyncio.sleep(1)
+    for name, image in images.items():
+        await virsh(host, "switch_image", name, image)
+    with faults.power_lost(world, host):
+        await asyncio.sleep(150)
+        assert all(image in world.shown()[name].why for name, image in images.items())
+    for name in images:
+        await runs_within(world, name, 150)
+
+
+async def a_hot_plugged_disk_migrates_without_a_kept_edit(world):
+    await world.add_guest("g", 1)
+    await virsh(world.hosts[1], "change", "g", "edit")
+    await virsh(world.hosts[1], "plug", "g")
+    for source, target in ((1, 2), (2, 3)):
+        await asyncio.sleep(5)
+        await world.hosts[source].request("migrate", "g", node=target)
+    await asyncio.sleep(40)
+    assert not any(host.edits for host in world.hosts.values())
+    world.check_marks()
+
+
+async def an_edit_during_the_restoration_of_the_disks_is_kept(world):
+    host = world.hosts[1]
+    for name in ("slow", "g"):
+        await world.add_guest(name, 1)
+    await virsh(host, "plug", "g")
+    await asyncio.sleep(5)
+    world.slow_images = {"slow": 2}
+    with faults.service_hangs(world, host):
+        await faults.snapshot_by_hand(world, host, "slow")
+        host.libvirt.crash(host.libvirt.domains["g"])
+        await asyncio.sleep(1)
+    await asyncio.sleep(1)
+    await virsh(host, "change", "g", "edit")
+    await runs_within(world, "g", 30)
+    await asyncio.sleep(10)
+    world.check_marks()
+
+
+async def a_failed_mount_does_not_suspend_a_guest_with_a_hot_plugged_disk(world):
+    second = "<disk type='file'><source file='/isos/second'/><target dev='vdc'/></disk>"
+    await world.add_guest("g", 1, devices=CD + second, hosts=(1,))
+    host = world.hosts[1]
+    await virsh(host, "plug", "g")
+    await asyncio.sleep(5)
+    with faults.second_mount_fails(world, host):
+        await asyncio.sleep(10)
+        await host.request("rules", "g", hosts=())
+        await runs_within(world, "g", 10, not_on=1)
+
+
 STORIES = (
     an_old_definition_that_is_stored_again_starts_no_old_image,
     an_edit_of_the_disks_counts_after_a_shutdown,
@@ -305,4 +406,11 @@ STORIES = (
     an_interrupted_migration_frees_its_destination,
     a_start_just_after_a_stop_counts,
     a_forgotten_fence_continues_no_guest_that_was_unprotected,
+    an_old_definition_that_was_never_seen_starts_no_old_image,
+    a_restart_does_not_trust_a_definition_that_was_not_read,
+    a_crash_after_an_unrecorded_snapshot_or_merge_needs_no_operator,
+    a_host_dies_just_after_a_copy_or_a_snapshot_into_another_directory,
+    a_hot_plugged_disk_migrates_without_a_kept_edit,
+    an_edit_during_the_restoration_of_the_disks_is_kept,
+    a_failed_mount_does_not_suspend_a_guest_with_a_hot_plugged_disk,
 )

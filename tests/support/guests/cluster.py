@@ -2,6 +2,7 @@
 
 import asyncio
 import errno
+from posixpath import basename
 
 from msgspec.structs import replace
 
@@ -16,6 +17,10 @@ OPTIONS = ("rw", "lost=kill", "grace=50")
 
 def datastore_of(path):
     return path.split("/")[1]
+
+
+def is_overlay(top, below):
+    return basename(top).startswith(basename(below) + ".")
 
 
 class Port:
@@ -158,9 +163,18 @@ class Store:
         await asyncio.sleep(self._world.slow_images.get(definition.uuid, 0))
         obstacle = definition.obstacle or await self.doubt(definition, in_use)
         datastores = {datastore_of(each.path) for each in definitions.files(definition.xml)} & {*places.values()}
-        if "data" not in datastores:
+        if not datastores.issuperset(map(datastore_of, definition.disks.values())):
             obstacle = obstacle or "its disk is not on a datastore"
         return replace(definition, datastores=tuple(sorted(datastores)), obstacle=obstacle)
+
+    async def is_successor(self, new, guest, places):
+        used, known = new.disks["vda"], guest.definition.disks["vda"]
+        is_merged = known.endswith(".overlay") and not self._world.images[guest.uuid].startswith(known)
+        return is_overlay(used, known) or is_merged or used in guest.definition.mirrors
+
+    async def late_overlay(self, guest, mountpoints, in_use):
+        top = self._world.images[guest.uuid]
+        return f"the overlay {top} may have newer data" * is_overlay(top, guest.definition.disks["vda"])
 
     async def confirmed(self, definition, in_use):
         scratch = self._world.scratch.get(definition.uuid, ())

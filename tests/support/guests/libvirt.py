@@ -18,6 +18,7 @@ parse = cache(definition.parse)
 
 CD = "<disk type='file' device='cdrom'><source file='/isos/setup'/><target dev='sda'/><readonly/></disk>"
 PLUGGED = "<disk type='file'><source file='/data/plugged'/><target dev='vdb'/></disk>"
+ALIAS = "<alias/>"  # libvirt drops such parts of a running definition when it stores that.
 SECRET = "<disk type='file'><encryption><secret uuid='key'/></encryption></disk>"
 
 
@@ -154,7 +155,7 @@ class Libvirt:
 
     async def define(self, xml):
         uuid = parse(xml).uuid
-        self.domains.setdefault(uuid, Machine(uuid)).stored = xml
+        self.domains.setdefault(uuid, Machine(uuid)).stored = xml.replace(ALIAS, "")
         self.changes += 1
 
     async def undefine(self, uuid, seen):
@@ -200,7 +201,7 @@ class Libvirt:
     async def plug(self, uuid):
         """Attaches a disk to the running guest only."""
         domain = self._idle(uuid)
-        domain.live = domain.live.replace(PLUGGED, "").replace("</devices>", f"{PLUGGED}</devices>")
+        domain.live = domain.live.replace(PLUGGED, "").replace("</devices>", f"{PLUGGED}{ALIAS}</devices>")
         self.changes += 1
 
     async def back_up(self, uuid):
@@ -277,8 +278,13 @@ class Libvirt:
         domain.stored = stored if persists else domain.stored
         self._execute(domain)
 
+    async def begin_copy(self, uuid, image):
+        domain = self._idle(uuid)
+        domain.live = domain.live.replace("</disk>", f"<mirror><source file='{image}'/></mirror></disk>", 1)
+        self.changes += 1
+
     async def switch_image(self, uuid, image):
-        """This is a snapshot or a merge."""
+        """This is a snapshot, a merge or the end of a copy. The name of an overlay begins with that of its disk."""
         await self.host.wait_usable()
         domain = self._idle(uuid)
         if domain.lock != self.host.failures:
@@ -287,6 +293,7 @@ class Libvirt:
         domain.live, domain.stored = (
             xml and xml.replace(f"'{old}'", f"'{image}'") for xml in (domain.live, domain.stored)
         )
+        domain.live = domain.live.replace(f"<mirror><source file='{image}'/></mirror>", "")
         self.changes += 1
         self.world.note(f"{uuid} writes to {image}")
 

@@ -174,7 +174,7 @@ PLANTS = (
         chores.a_halted_guest_continues_when_its_damaged_record_is_removed,
     ),
     Plant(
-        "a_replaced_edit_counts_as_recorded", "GUEST-9", definition, "to_record", "digest(stored.xml).__ne__", "None",
+        "a_replaced_edit_counts_as_recorded", "GUEST-9", definition, "to_record", "stored_digest.__ne__", "None",
         chores.an_edit_before_a_hot_plug_is_kept,
     ),
     Plant(
@@ -188,6 +188,14 @@ PLANTS = (
     Plant(
         "a_late_end_undoes_a_start", "GUEST-2", Requests, "_start", "await self._wait_for_end", "",
         chores.a_start_just_after_a_stop_counts,
+    ),
+    Plant(
+        "other_disks_need_no_proof", "GUEST-4", recorder, "_needs_proof", "old.was_running", "False",
+        chores.an_old_definition_that_was_never_seen_starts_no_old_image,
+    ),
+    Plant(
+        "other_directories_are_not_searched", "GUEST-4", Admission, "_fault_of_files", "if may_be_behind", "if False",
+        chores.a_host_dies_just_after_a_copy_or_a_snapshot_into_another_directory,
     ),
 )  # fmt: skip
 BY_BUG = {each.bug: each for each in PLANTS}

@@ -154,6 +154,68 @@ def test_a_snapshot_and_a_commit_leave_their_signs(tmp_path):
     assert images.doubt(images.refreshed(after), ()) == ""
 
 
+def recorded(tmp_path, path):
+    """Returns the record of a guest with this disk. Each file that exists now is older, and each later one newer."""
+    for each in tmp_path.rglob("*"):
+        os.utime(each, (0, time.time() - 20))
+    found = images.examine(definition.parse(xml_with(disk(path))), {str(tmp_path): "data"}, ())
+    return Guest(found, 1, recorded_at=time.time() - 10)
+
+
+def test_a_late_overlay_is_found_in_any_directory(tmp_path, monkeypatch):
+    """GUEST-4"""
+
+    def search(guest, *in_use):
+        return asyncio.run(Store().late_overlay(guest, [str(tmp_path / "gone"), str(tmp_path)], in_use))
+
+    (tmp_path / "a/b").mkdir(parents=True)
+    qcow2(tmp_path / "a/b/merged", base := qcow2(tmp_path / "web"))
+    guest = recorded(tmp_path, base)
+    os.mkfifo(tmp_path / "a/b/pipe")
+    (tmp_path / "a/b/loop").symlink_to(tmp_path)
+    assert search(guest) == ""
+    overlay = str(qcow2(tmp_path / "a/b/snapshot", "../../web"))
+    assert overlay in search(guest)
+    backup = definition.to_record(guest.definition, Copy(guest.definition, guest.definition, backups=(overlay,)))
+    assert search(guest, f"{tmp_path}/a/b/loop/a/b/snapshot") == search(replace(guest, definition=backup)) == ""
+    monkeypatch.setattr(images, "SEARCH_MAX", 2)
+    assert search(guest) == ""
+
+
+def test_only_a_sign_in_the_files_shows_that_other_disks_are_newer(tmp_path):
+    """GUEST-4"""
+
+    def follows(path):
+        return images.is_successor(definition.parse(xml_with(disk(path))), guest)
+
+    base, top, merged = qcow2(tmp_path / "a"), qcow2(tmp_path / "b", "a"), qcow2(tmp_path / "c", "b")
+    guest, copy = recorded(tmp_path, top), qcow2(tmp_path / "copy")
+    assert not any(map(follows, (base, merged, copy, tmp_path / "missing")))
+    assert follows(qcow2(tmp_path / "snapshot", "b"))
+    assert follows(qcow2(base))
+    copying = definition.parse(xml_with(disk(top, f"<mirror><source file='{copy}'/></mirror>")))
+    guest = replace(guest, definition=definition.for_restart(copying, guest.definition))
+    assert follows(copy)
+    guest = recorded(tmp_path, top)
+    top.unlink()
+    assert follows(copy)
+
+
+def test_a_datastore_that_hangs_delays_no_examination_on_another_one(monkeypatch):
+    is_back, kept, places = threading.Event(), Store(), {"/hangs": "hangs", "/works": "works"}
+    monkeypatch.setattr(images, "examine", lambda found, *_: "/works" in found.xml or is_back.wait(10))
+
+    async def examine_all():
+        guests = (definition.parse(xml_with(disk(path))) for path in (*["/hangs/a"] * 20, "/works/a"))
+        tasks = [asyncio.ensure_future(kept.examine(each, places, ())) for each in guests]
+        done, _ = await asyncio.wait(tasks[-1:], timeout=5)
+        is_back.set()
+        await asyncio.gather(*tasks)
+        return done
+
+    assert asyncio.run(examine_all())
+
+
 def test_the_stored_definition_counts_only_with_the_disks_in_use():
     """GUEST-4"""
     live, edited = definition.parse(xml_with(disk("/a"))), definition.parse(xml_with(disk("/a") + "<sound/>"))
