@@ -81,7 +81,8 @@ class LocalHost:
 
     def needs_mounts(self) -> bool:
         """Returns whether `find_mounts` must run although corrald has reported no change. The kernel's table may have
-        changed, or the last search for failed files has not ended in time."""
+        changed, or the last search for failed files has not ended in time. A mount that had failed may also be back,
+        because corrald can skip a brief state."""
         return self._search_is_due or self._table != self._machine.devices()
 
     async def find_mounts(self) -> None:
@@ -102,7 +103,7 @@ class LocalHost:
                 lost = await self._machine.qemus.with_failed_files(names, self._datastores.keys(), failed)
                 for entry in (each for each in self.entries.values() if each.name in lost and each.since < began):
                     self.kill(entry.name, "its mount has failed")
-                self._search_is_due = False
+                self._search_is_due = bool(failed)
 
     def kill(self, name: str, reason: str) -> None:
         if self._machine.qemus.kill(name):

@@ -385,6 +385,15 @@ async def a_failed_mount_does_not_suspend_a_guest_with_a_hot_plugged_disk(world)
         await runs_within(world, "g", 10, not_on=1)
 
 
+async def a_mount_is_used_again_after_a_failure_that_corrald_has_not_announced(world):
+    host = world.hosts[1]
+    await asyncio.sleep(0.25)
+    with faults.second_mount_fails(world, host):
+        await host.service_process.call(host.service.local.find_mounts)
+    await asyncio.sleep(10)
+    assert host.service.me.datastores == ("data", "isos")
+
+
 STORIES = (
     an_old_definition_that_is_stored_again_starts_no_old_image,
     an_edit_of_the_disks_counts_after_a_shutdown,
@@ -413,4 +422,5 @@ STORIES = (
     a_hot_plugged_disk_migrates_without_a_kept_edit,
     an_edit_during_the_restoration_of_the_disks_is_kept,
     a_failed_mount_does_not_suspend_a_guest_with_a_hot_plugged_disk,
+    a_mount_is_used_again_after_a_failure_that_corrald_has_not_announced,
 )
