@@ -221,7 +221,7 @@ def disks_change_while_the_service_does_not_look(hosts):
     until("the end", lambda: "shut off" in hosts.virsh(node, "domstate", NAME))
     os.kill(service, signal.SIGCONT)
     is_shown("name different disks")
-    hosts.corral("guest", "start", "--force", NAME)
+    hosts.corral("guest", "start", "--force", "--yes", NAME)
     assert copy in hosts.virsh(host_of(hosts), "domblklist", NAME)
 
 

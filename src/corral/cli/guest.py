@@ -135,7 +135,7 @@ def start(socket: str, name: str, timeout: int, *, force: bool, yes: bool, as_js
     """Start a protected guest on its last host, or else on the one with the most free memory."""
     if force:
         confirm_unless(
-            yes, f"corral cannot check this. Is {name} certainly off, and has none of its disks been replaced?"
+            yes, f"corral cannot check this. Is {name} certainly off, and are its recorded disks the newest?"
         )
     _run(socket, as_json, lambda operations: operations.start(name, timeout, force=force))
 

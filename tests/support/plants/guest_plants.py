@@ -63,7 +63,7 @@ PLANTS = (
         "no_fence_is_requested", "GUEST-2", Restarter, "step", ">= FENCE_S", "< 0",
         stories.a_host_that_never_ends_its_restart_is_fenced,
     ),
-    Plant("a_crash_counts_as_a_stop", "GUEST-2", rules, "ended", "is End.STOPPED:", "in ('stopped', 'crashed'):"),
+    Plant("a_crash_counts_as_a_stop", "GUEST-2", rules, "ended", "is End.STOPPED:  #", "in ('stopped', 'crashed'):  #"),
     Plant("a_stop_counts_as_a_crash", "GUEST-3", rules, "ended", "wanted=Wanted.OFF, end=None", "end=None"),
     Plant(
         "ends_stay_in_memory", "GUEST-3", LocalHost, "_put", "self._ledger.put(uuid, entry)", "pass",
@@ -162,7 +162,7 @@ PLANTS = (
         stories.a_drain_takes_stopped_guests_and_snapshots_along,
     ),
     Plant(
-        "a_crash_brings_the_stored_disks", "GUEST-4", definition, "to_record", "=stored_disks", "=None",
+        "the_stored_disks_are_not_recorded", "GUEST-2", definition, "to_record", "=stored_disks", "=None",
         chores.an_old_definition_that_is_stored_again_starts_no_old_image,
     ),
     Plant(
