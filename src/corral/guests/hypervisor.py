@@ -65,7 +65,7 @@ def load_libvirt() -> Any:
     return libvirt
 
 
-def _stamp(*paths: Path) -> tuple[object, ...]:
+def _stamp(*paths: Path) -> tuple[tuple[Path, int, int], ...]:
     found = []
     for path in paths:
         with suppress(FileNotFoundError):
@@ -198,7 +198,10 @@ class Hypervisor:
             if uuid not in self._definitions or self._definitions[uuid][0] != stamp:
                 self._definitions.pop(uuid, None)
                 with suppress(ClusterError), self._connected() as connection:
-                    self._definitions[uuid] = stamp, self._copy_of(connection.lookupByUUIDString(uuid))
+                    copy = self._copy_of(connection.lookupByUUIDString(uuid))
+                    # A guest that starts or ends is active without a status file, and has the stamp of a stopped one.
+                    is_passing = copy.live and not any(path.parent == QEMU_STATE for path, _, _ in stamp)
+                    self._definitions[uuid] = None if is_passing else stamp, copy
         return {uuid: self._definitions[uuid][1] for uuid in names if uuid in self._definitions}
 
     def _copy_of(self, domain: Any) -> Copy:

@@ -6,6 +6,7 @@ from unittest.mock import Mock
 import pytest
 
 from corral.guests import definition, hypervisor
+from corral.guests.records import Copy
 from tests.unit.guests.domains import UUID, xml_with
 
 RUNNING, PAUSED, SHUTDOWN = 1, 3, 4
@@ -56,3 +57,12 @@ def test_a_network_is_found_after_a_restart_of_virtnetworkd(libvirt, host):
     fresh = libvirt.open.return_value = Mock(listNetworks=lambda: ["lan"])
     assert asyncio.run(host.lacks([guest])) == {UUID: ([], "")}
     fresh.close.assert_called_once()
+
+
+def test_a_guest_that_was_read_during_its_start_is_read_again_after_its_end(host, monkeypatch, tmp_path):
+    """It has no status file at either time."""
+    guest = definition.parse(xml_with())
+    copies = [Copy(guest, guest), Copy(None, guest)]
+    monkeypatch.setattr(hypervisor, "QEMU_STATE", tmp_path)
+    monkeypatch.setattr(host, "_copy_of", Mock(side_effect=copies))
+    assert [asyncio.run(host.copies({UUID: guest.name}))[UUID] for _ in range(3)] == [*copies, copies[1]]
