@@ -39,7 +39,12 @@ def sector_change(dinode: Meta, placed: bytes, fsid: int, *, times_only: bool) -
     image = fmt.seal(dinode.pack(), dinode.kind, dinode.number, dinode.generation + 1, fsid)
     if fmt.checksum_of(placed) != dinode.checksum or image[SECTOR:] != placed[SECTOR:]:
         return None
-    before, behind = slice(fmt.HEADER_SIZE, _TIMES_AT), slice(_TIMES_END, SECTOR)
-    return SectorChange(
-        dinode, image, times_only and image[before] == placed[before] and image[behind] == placed[behind]
+    return SectorChange(dinode, image, times_only and differs_only_in_times(image, placed))
+
+
+def differs_only_in_times(one: bytes, other: bytes) -> bool:
+    """Compares two images of a dinode, without their headers."""
+    return (
+        one[fmt.HEADER_SIZE : _TIMES_AT] == other[fmt.HEADER_SIZE : _TIMES_AT]
+        and one[_TIMES_END:] == other[_TIMES_END:]
     )

@@ -11,6 +11,7 @@ from typing import Final, final
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.extentnode import MARK, SHARE, may_belong
 from corral.gfs.disk.format import BlockDamaged
+from corral.gfs.journal.sector import differs_only_in_times
 from corral.gfs.tools.fsck.blocks import changed_at, formal_of, generation_of, stamp_of
 from corral.gfs.tools.fsck.claims import divide, merged
 from corral.gfs.tools.fsck.evidence.history import History, Image
@@ -32,7 +33,13 @@ async def _is_newer(history: History, image: Image, dinode: bytes) -> bool:
     dinode that a repair has rebuilt has a low generation."""
     if not image.is_committed or (image.formal == formal_of(dinode) and image.generation <= generation_of(dinode)):
         return False
-    return changed_at(await history.read(image)) >= changed_at(dinode)
+    logged = await history.read(image)
+    if image.generation == generation_of(dinode) + 1 and differs_only_in_times(logged, dinode):
+        # No flush precedes such a commit (GFS-6). After a power failure, the replay of the former holder can undo it.
+        others = [each for each in history.images(fmt.DINODE, image.number) if each.slot != image.slot]
+        if any(each.is_committed and each.generation == generation_of(dinode) for each in others):
+            return False
+    return changed_at(logged) >= changed_at(dinode)
 
 
 async def give_up_images(survey: Survey, history: History) -> None:
