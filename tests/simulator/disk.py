@@ -21,11 +21,25 @@ from typing import Any, Final, NamedTuple
 
 from corral.base.time import SECOND, Instant
 from corral.base.world import Buffer, Cache, ProcessId, Write
+from corral.gfs.disk.buffers import BUFFER, BufferPool
 from tests.simulator.knobs import skewed
 from tests.simulator.process import Environment, Process
 
 BLOCK: Final = 4096
 SECTOR: Final = 512
+POISON: Final = b"POISON! " * (BUFFER // 8)
+
+_take: Final = BufferPool.take
+
+
+def _take_poisoned(pool: BufferPool) -> memoryview:
+    """Lets every checker of contents see a buffer that is used again too early, or that is not filled (GFS-170)."""
+    buffer = _take(pool)
+    buffer[:] = POISON
+    return buffer
+
+
+BufferPool.take = _take_poisoned  # type: ignore[assignment,method-assign]
 
 
 class Landed(NamedTuple):
@@ -235,6 +249,14 @@ class SimDisk:
         await operation.submit(length)
         return operation.data
 
+    async def read_into(self, offset: int, buffers: Sequence[memoryview]) -> None:
+        """The buffers are filled also if the awaiting task is cancelled."""
+        length = sum(map(len, buffers))
+        self._check(offset, length)
+        operation = DiskRead(self._device, self._process, offset, length)
+        operation.into = buffers
+        await operation.submit(length)
+
     async def write(self, offset: int, buffers: Sequence[Buffer], *, flush: bool = False) -> None:
         data = b"".join(buffers)
         self._check(offset, len(data))
@@ -358,9 +380,13 @@ class DiskRead(DiskOperation):
         self.offset = offset
         self.length = length
         self.data = bytearray()
+        self.into: Sequence[memoryview] = ()
 
     def take_effect(self) -> None:
         self.data = bytearray(self.device.image[self.offset : self.offset + self.length])
+        for buffer in self.into:
+            buffer[:] = self.data[: len(buffer)]
+            del self.data[: len(buffer)]
 
 
 class DiskWrite(DiskOperation):

@@ -247,7 +247,10 @@ def always() -> bool:
 class Disk(Protocol):
     """A shared block device or image. Offsets and lengths are multiples of `block_size` (4096); buffers need not be
     aligned. A write is durable only after a later `flush` has returned. A crash may lose or reorder unflushed writes,
-    or tear them in pieces of 512 bytes. A write runs to its end even when the awaiting task is cancelled."""
+    or tear them in pieces of 512 bytes. A write runs to its end even when the awaiting task is cancelled.
+
+    A disk may also have `async read_into(offset, buffers)`, which fills memoryviews one after the other and so saves a
+    copy. A transfer must keep a reference to its buffers until it has ended, because their memory is used again."""
 
     @property
     def block_size(self) -> int: ...

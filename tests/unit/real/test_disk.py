@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import ctypes
 import errno
+import gc
 import logging
 import mmap
 import os
@@ -16,9 +17,11 @@ from typing import Any
 import pytest
 
 from corral.base.world import Write
+from corral.gfs.disk.buffers import BufferPool
 from corral.real.disk import aio
 from corral.real.disk import device as disks
 from corral.real.disk.device import BLOCK, BOUNCE_SIZE, RealDisk, is_aligned
+from tests.support.gfs.world import World
 from tests.support.plants.beside import caught_by
 from tests.support.real.worlds import Bench, eventually, on_loop
 
@@ -569,3 +572,48 @@ def test_plant_a_disk_tries_its_luck_again(patch: pytest.MonkeyPatch) -> None:
             self._failed = None
 
     patch.setattr(RealDisk, "_flush", flush)
+
+
+def test_a_read_fills_aligned_and_other_buffers(tmp_path: Path, way: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    content, preadv, targets = Random(1).randbytes(3 * BOUNCE_SIZE), os.preadv, []
+
+    def short(fd: int, views: Any, offset: int) -> int:
+        targets.append(views[0].obj)
+        return min(preadv(fd, views, offset), 100 * BLOCK)
+
+    async def body(disk: RealDisk) -> None:
+        await disk.write(BLOCK, [content])
+        monkeypatch.setattr(disks.os, "preadv", short)
+        for skip in (1, 0):
+            targets.clear()
+            memory = aligned(len(content) + skip)[skip:]
+            await disk.read_into(BLOCK, [memory[:BLOCK], memory[BLOCK:]])
+            assert bytes(memory) == content
+        assert all(target is memory.obj for target in targets)
+        with pytest.raises(ValueError, match="beyond its end"):
+            await disk.read_into(SIZE, [memory])
+
+    with_disk(tmp_path, body)
+
+
+@pytest.mark.parametrize(("method", "call"), [("read_into", "preadv"), ("write", "pwritev")])
+def test_a_cancelled_transfer_keeps_its_buffer_from_the_pool(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, method: str, call: str
+) -> None:
+    """This checks GFS-170 with real threads."""
+    pool, gate, real = BufferPool(World()), threading.Event(), getattr(os, call)
+
+    async def body(disk: RealDisk) -> None:
+        monkeypatch.setattr(disks.os, call, lambda *arguments: gate.wait(10) and real(*arguments))
+        task = asyncio.ensure_future(getattr(disk, method)(0, [pool.take()]))
+        await asyncio.sleep(0)
+        task.cancel()
+        await asyncio.wait([task])
+        del task
+        gc.collect()
+        assert not pool.spares
+        gate.set()
+        await disk.wait_quiet()
+        assert len(pool.spares) == 1
+
+    with_disk(tmp_path, body)

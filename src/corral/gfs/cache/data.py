@@ -3,6 +3,9 @@
 `FileData` is one inode's chunks; `DataCache` bounds them all, writes dirty ones back in passes and drops clean ones.
 Valid and dirty blocks of a chunk are bits of an int, so a megabyte is a few slice copies and mask operations.
 
+A large chunk has a buffer of the pool (disk/buffers.py), whose blocks contain bytes of other files until they are
+valid. A block becomes valid only when all its bytes are set, and only valid blocks leave the cache (GFS-170).
+
 Only one pass runs at a time. So a block is never in two writes at once, whose order on the device would be unknown. A
 pass sorts its blocks by their places on the device, and writes neighbours together, across files.
 
@@ -19,13 +22,14 @@ from typing import Any, Final, final
 
 from corral.base.world import Buffer, World
 from corral.gfs.cache.dirtylimit import PLACE, DirtyLimit
+from corral.gfs.disk.buffers import BUFFER_BLOCKS
 from corral.gfs.disk.device import Device
 from corral.gfs.disk.extent import ExtentOwner
 from corral.gfs.disk.extentnode import END
 from corral.gfs.disk.format import BLOCK
 from corral.gfs.journal.ordered import OrderedWrites
 
-CHUNK_BLOCKS: Final = 64
+CHUNK_BLOCKS: Final = BUFFER_BLOCKS
 CHUNK: Final = CHUNK_BLOCKS * BLOCK
 DIRTY_START: Final = 4 << 20  # dirty bytes at which a background pass begins
 TAKE_MAX: Final = 256 << 10  # dirty bytes that a commit writes itself, in one job with its journal
@@ -33,6 +37,11 @@ TAKE_MAX: Final = 256 << 10  # dirty bytes that a commit writes itself, in one j
 # a whole buffer in it for each block.
 COPIED_MAX: Final = 16
 CLEAN_MAX: Final = 96 << 20  # bytes of all chunks before clean ones are dropped
+POOLED_MIN: Final = CHUNK  # A chunk that needs so many bytes gets a buffer of the pool.
+STREAM_FROM: Final = 4  # From this index on, a chunk that continues a full one gets such a buffer at once.
+
+_FULL: Final = (1 << CHUNK_BLOCKS) - 1
+_ZEROS: Final = bytes(BLOCK)
 
 
 def mask_of(first: int, count: int) -> int:
@@ -63,13 +72,13 @@ class Chunk:
     def __init__(self, file: "FileData") -> None:
         self.file = file
         self.begin = 0
-        self.data = bytearray()
+        self.data: bytearray | memoryview = bytearray()
         self.valid = 0
         self.dirty = 0
         self.writing = 0  # writes that read `lent` now
-        self.lent: bytearray | None = None
+        self.lent: bytearray | memoryview | None = None
 
-    def lend(self) -> bytearray:
+    def lend(self) -> bytearray | memoryview:
         self.writing += 1
         self.file.writing += 1
         self.lent = self.data
@@ -81,28 +90,48 @@ class Chunk:
         if not self.writing:
             self.lent = None
 
-    def own(self) -> None:
-        """Copies `data` if a write to the device still reads it. It must be called before `data` is changed."""
-        if self.lent is self.data:
-            self.data = bytearray(self.data)
-
-    def reach(self, begin: int, end: int) -> None:
-        """Makes room for these bytes, and if there are several blocks already, for as many more in that direction."""
-        if not self.data:
-            self.begin, self.data = begin, bytearray(end - begin)
-            return
-        first, length = self.begin, len(self.data)
+    def prepare(self, begin: int, end: int) -> None:
+        """Lets these bytes be changed. It makes room for them, and if there are several blocks already, for as many
+        more in that direction. It copies `data` if a write to the device still reads it."""
+        length = len(self.data)
+        first = self.begin if length else begin
         last = first + length
         spare = length if length >= 4 * BLOCK else 0
         if begin < first:
             first = max(0, min(begin, first - spare))
         if end > last:
             last = min(CHUNK, max(end, last + spare))
-        if last - first > length:
-            grown = bytearray(last - first)
+        if last - first == length and self.lent is not self.data:
+            return
+        cache, former = self.file.cache, self.data
+        if last - first >= POOLED_MIN:
+            first, self.data = 0, cache.device.buffers.take()
+        else:
+            self.data = bytearray(last - first)
+        if length:
             at = self.begin - first
-            grown[at : at + length] = self.data
-            self.begin, self.data = first, grown
+            self.data[at : at + length] = former
+        self.begin = first
+        cache.bytes += len(self.data) - length
+
+    def clear_edges(self, begin: int, end: int) -> None:
+        """Writes zeros into the blocks that are not valid, and that these bytes cover only in part."""
+        for edge in (begin, end):
+            if edge % BLOCK and not self.valid >> edge // BLOCK & 1:
+                place = edge - edge % BLOCK - self.begin
+                self.data[place : place + BLOCK] = _ZEROS
+
+
+@final
+class Stream:
+    """The read-ahead for a sequential reader (ops/reading.py). Its places are blocks of the file."""
+
+    __slots__ = ("began", "end", "under_way")
+
+    def __init__(self, began: int) -> None:
+        self.began = began  # From here on the reader has neither jumped nor lost what was read ahead.
+        self.end = began  # The next read-ahead begins here.
+        self.under_way: dict[tuple[int, int], list[Any]] = {}  # Each range has the futures of the reads that wait.
 
 
 @final
@@ -111,7 +140,7 @@ class FileData:
 
     The cache may have 24,000 chunks of one file, so nothing that an fsync does looks at all of them."""
 
-    __slots__ = ("ahead", "cache", "chunks", "dirty_blocks", "dirty_chunks", "inode", "load", "next_read", "writing")
+    __slots__ = ("cache", "chunks", "dirty_blocks", "dirty_chunks", "inode", "load", "next_read", "stream", "writing")
 
     def __init__(self, cache: "DataCache", inode: ExtentOwner) -> None:
         self.cache = cache
@@ -121,7 +150,7 @@ class FileData:
         self.dirty_chunks: set[int] = set()  # the indices of the chunks with dirty blocks
         self.writing = 0  # the sum of `writing` over the chunks
         self.load = 0  # the load of the dirty blocks (dirtylimit.py)
-        self.ahead = -1  # block where the newest read-ahead began
+        self.stream: Stream | None = None
         self.next_read = 0  # where a sequential reader would go on
 
     @property
@@ -155,8 +184,8 @@ class FileData:
         return out
 
     def put(self, offset: int, data: Buffer, *, dirty: bool) -> None:
-        """Copies bytes to any offset. The blocks that they touch become valid, so the caller must have filled the
-        blocks that are only partly covered."""
+        """Copies bytes to any offset. The blocks that they touch become valid. If such a block was not valid, the
+        rest of it becomes zeros."""
         view = memoryview(data)
         at = 0
         while at < len(view):
@@ -164,15 +193,21 @@ class FileData:
             take = min(CHUNK - within, len(view) - at)
             chunk = self.chunk(index)
             first, last = within // BLOCK, (within + take - 1) // BLOCK
-            before = len(chunk.data)
-            if not before and within % BLOCK == 0 and take % BLOCK == 0:
+            begin, end = first * BLOCK, (last + 1) * BLOCK
+            is_whole = take == end - begin
+            if not within and index >= STREAM_FROM:
+                previous = self.chunks.get(index - 1)
+                if previous is not None and previous.valid == _FULL:
+                    end = CHUNK
+            if not chunk.data and take == end - begin and take < POOLED_MIN:
                 chunk.begin, chunk.data = within, bytearray(view[at : at + take])
+                self.cache.bytes += take
             else:
-                chunk.reach(first * BLOCK, (last + 1) * BLOCK)
-                chunk.own()
+                chunk.prepare(begin, end)
+                if not is_whole:
+                    chunk.clear_edges(within, within + take)
                 place = within - chunk.begin
                 chunk.data[place : place + take] = view[at : at + take]
-            self.cache.bytes += len(chunk.data) - before
             mask = mask_of(first, last - first + 1)
             chunk.valid |= mask
             if dirty:
@@ -186,6 +221,15 @@ class FileData:
         for begin, length in self.missing(first, len(view) // BLOCK):
             at = (begin - first) * BLOCK
             self.put(begin * BLOCK, view[at : at + length * BLOCK], dirty=False)
+
+    def adopt(self, index: int, buffer: memoryview) -> None:
+        """Adds a whole chunk as `fill` does, but keeps the buffer instead of copying it."""
+        if index in self.chunks:
+            self.fill(index * CHUNK_BLOCKS, buffer)
+        else:
+            chunk = self.chunk(index)
+            chunk.data, chunk.valid = buffer, _FULL
+            self.cache.bytes += CHUNK
 
     def fill_zeros(self, first: int, count: int) -> None:
         for begin, length in self.missing(first, count):
@@ -221,6 +265,8 @@ class FileData:
             index, within = divmod(offset, CHUNK)
             take = min(CHUNK - within, end - offset)
             chunk = self.chunks[index]
+            wanted = (2 << (within + take - 1) // BLOCK) - (1 << within // BLOCK)
+            assert chunk.valid & wanted == wanted, "GFS-170"
             place = within - chunk.begin
             out.append(memoryview(chunk.data)[place : place + take])
             self.cache.touch(self, index)
@@ -341,6 +387,7 @@ class DataCache:
         for (_, index), data in list(self.lru.items()):
             if index in data.chunks:
                 self.drop(data, index)
+        self.device.buffers.release()
 
     def shrink(self) -> None:
         """Drops the clean chunks used least recently while there is too much."""

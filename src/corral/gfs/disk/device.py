@@ -7,19 +7,23 @@ which asks `may_write` between two of them. `unflushed` is true if a write has n
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from errno import ENODATA
+from functools import partial
 from typing import Final, TypeVar, final
 
 from corral.base.latency import Latencies
 from corral.base.time import Instant, Nanoseconds
 from corral.base.world import Buffer, Disk, World, Write, always
+from corral.gfs.disk.buffers import BUFFER_BLOCKS, BufferPool, read_into
 from corral.gfs.disk.format import BLOCK, BlockDamaged, belongs, fsid_of, verified
 
 GATHER_MAX: Final = 2 << 20  # bytes in one gathered write
 PARALLEL: Final = 4  # transfers in flight for one caller
+POOLED_RUN: Final = 32  # A run of file data with so many blocks is read into buffers of the pool.
 
 T = TypeVar("T")
 Guard = Callable[[], Awaitable[None] | None]
 Run = tuple[int, list[Buffer]]  # block number, and buffers for one gathered write
+Piece = tuple[int, memoryview]  # A piece has the number of a block in its file, and whole blocks from there on.
 
 
 def gather(runs: Iterable[tuple[int, Buffer]]) -> list[Run]:
@@ -47,6 +51,7 @@ class Device:
         self.disk = disk
         self.guard = guard
         self.may_write = may_write  # called from any thread
+        self.buffers: Final = BufferPool(world)
         self.reads = 0
         self.read_bytes = 0
         self.writes = 0
@@ -82,13 +87,18 @@ class Device:
         self._under_way.remove(since)
         self.latencies.add(self.world.now() - since)
 
-    async def read(self, number: int, count: int = 1) -> bytearray:
+    async def read(self, number: int, count: int = 1, into: list[memoryview] | None = None) -> bytearray:
+        """Returns these blocks. With `into`, they go into those buffers instead, and the result is empty."""
         if number < 0 or (number + count > self._blocks and number + count > self.blocks):
             raise BlockDamaged(number, "lies beyond the end of the device")  # the pointer to it is wrong
         self.reads += 1
         since = self._begin()
         try:
-            content = await self.disk.read(number * BLOCK, count * BLOCK)
+            if into is None:
+                content = await self.disk.read(number * BLOCK, count * BLOCK)
+            else:
+                content = bytearray()
+                await read_into(self.disk, number * BLOCK, into)
         finally:
             self._end(since)
         self.read_bytes += count * BLOCK
@@ -143,6 +153,32 @@ class Device:
 
         await self.in_parallel(runs, read)
         return [found[run] for run in runs]
+
+    async def read_data(self, runs: Sequence[tuple[int, int, int]]) -> list[Piece]:
+        """Reads runs of a file: the first block in the file, that on the device, and the length. The pieces come in any
+        order, and belong to the caller. A long run is divided at each multiple of BUFFER_BLOCKS in the file."""
+        if len(runs) == 1 and runs[0][2] < POOLED_RUN:
+            return [(runs[0][0], memoryview(await self.read(runs[0][1], runs[0][2])))]
+        pieces: list[Piece] = []
+        if len(runs) == 1:
+            await self._read_pieces(pieces, runs[0])
+        else:
+            await self.in_parallel(runs, partial(self._read_pieces, pieces))
+        return pieces
+
+    async def _read_pieces(self, pieces: list[Piece], run: tuple[int, int, int]) -> None:
+        first, number, count = run
+        if count < POOLED_RUN:
+            pieces.append((first, memoryview(await self.read(number, count))))
+            return
+        empty: list[Piece] = []
+        end = first + count
+        while first < end:
+            blocks = min(end - first, BUFFER_BLOCKS - first % BUFFER_BLOCKS)
+            empty.append((first, self.buffers.take()[: blocks * BLOCK]))
+            first += blocks
+        await self.read(number, count, [buffer for _, buffer in empty])
+        pieces.extend(empty)
 
     async def read_blocks(self, numbers: Sequence[int]) -> list[bytearray]:
         """Returns each of these blocks. Blocks that follow each other are read together."""

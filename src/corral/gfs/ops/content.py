@@ -347,9 +347,8 @@ class Content:
                     await self._fill_edges(inode, cache, at, upto)
                 elif inode.extents.find(first)[1]:
                     await self.thin.take_for_write(inode, first, first + count)
-                    _zero_edges(cache, at, upto)
                 else:
-                    upto = await self.allocate(inode, cache, at, upto)
+                    upto = await self.allocate(inode, at, upto)
                 cache.put(at, view[at - start : upto - start], dirty=True)
                 at = upto
         except OSError as error:
@@ -444,7 +443,7 @@ class Content:
         while missing := [(block, 1) for block in sorted(edges) if cache.missing(block, 1)]:
             await self.reading.fetch(inode, cache, missing)
 
-    async def allocate(self, inode: Inode, cache: FileData, at: int, upto: int) -> int:
+    async def allocate(self, inode: Inode, at: int, upto: int) -> int:
         """Allocates blocks for the hole at `at`, as many as one run gives. The caller has loaded the extents there.
         Returns the end of the range that the caller may fill. The caller fills it without waiting, so no block is
         mapped without its content (GFS-6)."""
@@ -465,9 +464,7 @@ class Content:
             self.volume.touch(inode)
         finally:
             space.done()
-        upto = min(upto, (first + count) * BLOCK)
-        _zero_edges(cache, at, upto)
-        return upto
+        return min(upto, (first + count) * BLOCK)
 
     async def unstuff(self, inode: Inode) -> None:
         """Moves the content from the dinode to a block of its own."""
@@ -629,14 +626,6 @@ def _mark_outdated(inode: Inode, spans: list[Span]) -> int:
     if inode.outdated is None:
         inode.outdated = OutdatedBytes()
     return inode.outdated.add(spans)
-
-
-def _zero_edges(cache: FileData, at: int, upto: int) -> None:
-    """Prepares the blocks without content that a write of the bytes [at, upto) covers only in part."""
-    if at % BLOCK:
-        cache.fill_zeros(at // BLOCK, 1)
-    if upto % BLOCK:
-        cache.fill_zeros(upto // BLOCK, 1)
 
 
 def is_awaited(inode: Inode) -> bool:

@@ -5,19 +5,22 @@ no block of the file moves.
 """
 
 from errno import EISDIR
+from operator import itemgetter
 from typing import Final, final
 
-from corral.gfs.cache.data import FileData
+from corral.gfs.cache.data import CHUNK, CHUNK_BLOCKS, FileData, Stream
 from corral.gfs.cache.inode import Inode
-from corral.gfs.disk.device import Device
+from corral.gfs.disk.device import PARALLEL, Device, Piece
 from corral.gfs.disk.extentnode import Extent
-from corral.gfs.disk.format import BLOCK
+from corral.gfs.disk.format import BLOCK, BlockDamaged
 from corral.gfs.locking.glock import EX, IDLE, SH
 from corral.gfs.ops.handles import Handles
 from corral.gfs.ops.kernel.sizedreads import SizedReads
 from corral.gfs.volume import Volume
 
 READ_AHEAD: Final = 256  # blocks: 1 MiB
+AHEAD_MAX: Final = 8 * READ_AHEAD  # The mount reads so many blocks ahead of a long stream,
+AHEAD_SHARE: Final = 4  # and this part of the blocks that a shorter one has read.
 STREAM_MIN: Final = 64 << 10  # A read of so many bytes before the end of a file is probably followed by another.
 
 _NOTHING: Final[list[memoryview]] = []
@@ -30,6 +33,7 @@ class Reading:
         self._cache: Final = volume.data
         self._kernel: Final = volume.kernel
         self._sized_reads: Final = SizedReads(volume)
+        self._ahead = 0  # This counts the read-aheads under way, of all files.
         # Bound once, because every read uses them.
         self._handle: Final = handles.by_number.get
         self._try_hold_io: Final = volume.locks.try_hold_io
@@ -111,26 +115,32 @@ class Reading:
         # If the file passes between nodes, the first read after a hand-over is often the only one.
         sequential = offset == data.next_read and (offset > 0 or inode.glock.losses == 0)
         data.next_read = end
+        stream = data.stream
+        if stream is not None and not sequential:
+            stream.began = stream.end = first
+        if sequential and last >= READ_AHEAD // 4 and (not missing or end - offset >= CHUNK):
+            self._read_ahead(inode, data, last + 1)
+        if missing and stream is not None:
+            await self._wait_ahead(stream, first, last + 1)
+            missing = data.missing(first, last - first + 1)
+            if missing:
+                stream.began = first
         if missing:
-            ahead = last - first + 1
             if sequential:
-                total = (inode.size + BLOCK - 1) // BLOCK
-                ahead = max(ahead, min(READ_AHEAD, total - first))
+                # The read-ahead begins at the next multiple of READ_AHEAD.
+                upto = min((last // READ_AHEAD + 1) * READ_AHEAD, (inode.size + BLOCK - 1) // BLOCK)
                 extents = inode.extents
-                if extents is not None and not extents.is_loaded(first, first + ahead):
+                if extents is not None and not extents.is_loaded(first, upto):
                     # This read does not wait for a node that it does not need, and does not fail if that is damaged.
                     await self.volume.load_extents(extents, first, last + 1)
-                    ahead = min(ahead, extents.leaf_end(last) - first)
-                missing = data.missing(first, ahead)
+                    upto = min(upto, extents.leaf_end(last))
+                missing = data.missing(first, upto - first)
             if missing:
                 await self.fetch(inode, data, missing)
-            if self._cache.bytes > 0:
-                self._cache.shrink()
-                # Blocks are missing again if the cache is smaller than the request, or other reads need it.
-                while missing := data.missing(first, last - first + 1):
-                    await self.fetch(inode, data, missing)
-        elif sequential:
-            self._read_ahead(inode, data, last + 1)
+            self._cache.shrink()
+            # Blocks are missing again if the cache is smaller than the request, or other reads need it.
+            while missing := data.missing(first, last - first + 1):
+                await self.fetch(inode, data, missing)
         return data.get(offset, end - offset)
 
     async def fetch(self, inode: Inode, data: FileData, missing: list[tuple[int, int]]) -> None:
@@ -144,49 +154,73 @@ class Reading:
         runs = [run for first, count in missing for run in extents.runs(first, count)]
         if inode.glock.images is not None:
             self.volume.handovers.missed(inode.glock)
-        content = iter(await device.read_runs([(physical, length) for _, physical, length in runs if physical]))
+        _fill(inode, data, await device.read_data([run for run in runs if run[1]]))
         for logical, physical, length in runs:
-            if physical:
-                _fill(inode, data, logical, next(content))
-            else:
+            if not physical:
                 data.fill_zeros(logical, length)
 
     def _read_ahead(self, inode: Inode, data: FileData, block: int) -> None:
-        """Begins to fetch the next megabyte when a sequential reader will soon need it."""
+        """Begins to fetch what a sequential reader at this block will soon need. A file has several transfers under way
+        only while the mount has few, so that commits still find a free thread."""
         total = (inode.size + BLOCK - 1) // BLOCK
-        ahead = (block // READ_AHEAD + 1) * READ_AHEAD
-        if block % READ_AHEAD < READ_AHEAD // 4 or ahead >= total or data.ahead == ahead:
+        first = (block + READ_AHEAD - 1) // READ_AHEAD * READ_AHEAD
+        if first >= total:
             return
-        data.ahead = ahead
-        count = min(READ_AHEAD, total - ahead)
-        if data.missing(ahead, count):
-            task = self._fetch_ahead(inode, data, ahead, count, inode.content_version)
-            self.volume.world.spawn(task, "gfs: read ahead")
+        stream = data.stream
+        if stream is None:
+            stream = data.stream = Stream(block)
+        distance = min(AHEAD_MAX, max(READ_AHEAD * 3 // 4, (block - stream.began) // AHEAD_SHARE))
+        step = READ_AHEAD * max(1, distance // (PARALLEL * READ_AHEAD))
+        first = max(first, stream.end)
+        while first < min(total, block + distance) and (self._ahead < PARALLEL or not stream.under_way):
+            end = stream.end = min(total, first + step)
+            if (first, end) not in stream.under_way and data.missing(first, end - first):
+                stream.under_way[first, end] = []
+                self._ahead += 1
+                task = self._fetch_ahead(inode, data, first, end, inode.content_version)
+                self.volume.world.spawn(task, "gfs: read ahead")
+            first = end
 
-    async def _fetch_ahead(self, inode: Inode, data: FileData, first: int, count: int, version: int) -> None:
+    async def _wait_ahead(self, stream: Stream, first: int, end: int) -> None:
+        """Waits for the read-aheads of these blocks, so that none is read twice. They wait for nothing but the disk."""
+        for blocks in list(stream.under_way):
+            if blocks[0] < end and first < blocks[1] and blocks in stream.under_way:
+                waiter = self.volume.world.future()
+                stream.under_way[blocks].append(waiter)
+                await waiter
+
+    async def _fetch_ahead(self, inode: Inode, data: FileData, first: int, end: int, version: int) -> None:
         """Reads without holding the glock. The result is dropped if the file has changed in any way since `version`,
         which was read under the glock."""
-        extents = inode.extents
-        if extents is None or inode.content_version != version or inode.data is not data:
-            return
-        if not extents.is_loaded(first, first + count):
-            return  # only the reader may load extents, because it holds the glock
-        runs = [run for begin, length in data.missing(first, count) for run in extents.runs(begin, length) if run[1]]
+        extents, stream = inode.extents, data.stream
+        assert stream is not None
         try:
-            content = await self.volume.device.read_runs([(physical, length) for _, physical, length in runs])
-        except OSError:
+            if extents is None or inode.content_version != version or inode.data is not data:
+                return
+            if not extents.is_loaded(first, end):
+                return  # only the reader may load extents, because it holds the glock
+            missing = data.missing(first, end - first)
+            runs = [run for begin, length in missing for run in extents.runs(begin, length) if run[1]]
+            pieces = await self.volume.device.read_data(runs)
+            if inode.content_version == version and inode.data is data:
+                _fill(inode, data, pieces)
+                self._cache.shrink()
+        except (OSError, BlockDamaged):
             return  # a read of these blocks will raise the error
-        if inode.content_version != version or inode.data is not data:
-            return
-        for (logical, _, _), blocks in zip(runs, content, strict=True):
-            _fill(inode, data, logical, blocks)
-        self._cache.shrink()
+        finally:
+            self._ahead -= 1
+            for waiter in stream.under_way.pop((first, end)):
+                if not waiter.done():
+                    waiter.set_result(None)
 
 
 async def read_runs(device: Device, runs: list[Extent]) -> list[memoryview]:
     """Returns the content of these runs of a file, past the cache."""
-    content = iter(await device.read_runs([(physical, count) for _, physical, count in runs if physical]))
-    return [memoryview(next(content) if physical else bytes(count * BLOCK)) for _, physical, count in runs]
+    pieces = await device.read_data([run for run in runs if run[1]])
+    for logical, physical, count in runs:
+        if not physical:
+            pieces.append((logical, memoryview(bytes(count * BLOCK))))
+    return [content for _, content in sorted(pieces, key=itemgetter(0))]
 
 
 def cut_to(parts: list[memoryview], skip: int, size: int) -> list[memoryview]:
@@ -196,10 +230,14 @@ def cut_to(parts: list[memoryview], skip: int, size: int) -> list[memoryview]:
     return parts
 
 
-def _fill(inode: Inode, data: FileData, first: int, content: bytearray) -> None:
+def _fill(inode: Inode, data: FileData, pieces: list[Piece]) -> None:
     """Puts blocks read from the device into the cache. Whatever the device has behind the end of the file, the cache
     gets zeros there."""
-    within = max(0, inode.size - first * BLOCK)
-    if within < len(content):
-        content[within:] = bytes(len(content) - within)
-    data.fill(first, content)
+    for first, content in pieces:
+        within = max(0, inode.size - first * BLOCK)
+        if within < len(content):
+            content[within:] = bytes(len(content) - within)
+        if len(content) == CHUNK and first % CHUNK_BLOCKS == 0:
+            data.adopt(first // CHUNK_BLOCKS, content)
+        else:
+            data.fill(first, content)

@@ -191,7 +191,7 @@ async def _zeroed_run(content: Content, inode: Inode, at: int, end: int, *, keep
         await content.zero_tail(inode, min(upto, end))
     if not physical:
         cache = volume.data_of(inode)
-        upto = await content.allocate(inode, cache, logical * BLOCK, upto)
+        upto = await content.allocate(inode, logical * BLOCK, upto)
         cache.put(logical * BLOCK, bytes(upto - logical * BLOCK), dirty=True)
     if not keep_size and min(upto, end) > inode.size:
         inode.size = min(upto, end)

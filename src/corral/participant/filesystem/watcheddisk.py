@@ -21,6 +21,7 @@ from typing import Final, Protocol, TypeVar, final
 
 from corral.base.time import SECOND, Instant, Nanoseconds, to_seconds
 from corral.base.world import Buffer, Cache, OpenedDisk, World, Write, always
+from corral.gfs.disk.buffers import read_into
 from corral.gfs.disk.device import Guard
 from corral.gfs.disk.format import BLOCK, OWNER_AT
 from corral.gfs.disk.grown import measure
@@ -218,6 +219,9 @@ class WatchedDisk:
 
     async def read(self, offset: int, length: int) -> bytearray:
         return await self._carry_out(_Request(writes=False), lambda: self._disk.read(offset, length))
+
+    async def read_into(self, offset: int, buffers: Sequence[memoryview]) -> None:
+        await self._carry_out(_Request(writes=False), lambda: read_into(self._disk, offset, buffers))
 
     async def write(self, offset: int, buffers: Sequence[Buffer], *, flush: bool = False) -> None:
         await self.write_in_order((Write(offset, buffers, flush),), always)

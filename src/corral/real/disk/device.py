@@ -4,8 +4,8 @@ A write is a synchronous `pwritev` in a thread, except in the direct loop of a m
 When this process is *gone*, none of its writes is under way (marks.py). An image on NFS is the exception: the server
 may still carry out a write that a killed process has sent.
 Short reads need no thread (aio.py), and the others are a `preadv` in one. O_DIRECT requires aligned memory. Each thread
-has one aligned buffer, through which transfers pass; a write whose buffers are already aligned uses them directly,
-without a copy.
+has one aligned buffer, through which transfers pass; a write or a `read_into` whose buffers are already aligned uses
+them directly, without a copy.
 
 *The buffers of a write* belong to the disk until the write has ended. If the awaiting task is cancelled, the write
 still runs. Then its buffers must not change before `wait_quiet` has returned. If such a write fails, the next `flush`
@@ -73,7 +73,7 @@ def is_aligned(view: memoryview) -> bool:
 
 @final
 class _Step:
-    """A checked write. `copy`: its buffers are not aligned, so they go through the thread's buffer."""
+    """A checked transfer. `copy`: its buffers are not aligned, so they go through the thread's buffer."""
 
     __slots__ = ("copy", "flush", "length", "offset", "views")
 
@@ -187,6 +187,13 @@ class RealDisk:
                     return content
         read: bytearray = await self._submit(self._ended, self._read, offset, length)
         return read
+
+    async def read_into(self, offset: int, buffers: Sequence[memoryview]) -> None:
+        """Fills the buffers, each of whole blocks. If the awaiting task is cancelled, the read still runs."""
+        step = self._step(Write(offset, buffers))
+        if offset + step.length > self._size:
+            await self._check_end(offset, step.length)
+        await self._submit(self._ended, self._read_step, step)
 
     async def write(self, offset: int, buffers: Sequence[Buffer], *, flush: bool = False) -> None:
         await self.write_in_order((Write(offset, buffers, flush),), always)
@@ -307,44 +314,46 @@ class RealDisk:
     # --- in a thread ------------------------------------------------------------------------------------------------
 
     def _read(self, offset: int, length: int) -> bytearray:
-        if not self.direct:
-            content = bytearray(length)
-            self._fill(memoryview(content), offset)
-            return content
-        bounce = _bounce()
-        if length <= BOUNCE_SIZE:
-            self._fill(bounce[:length], offset)
-            return bytearray(bounce[:length])
+        if self.direct and 0 < length <= BOUNCE_SIZE:
+            piece = _bounce()[:length]
+            self._read_vector(offset, [piece])
+            return bytearray(piece)
         content = bytearray(length)
-        for start in range(0, length, BOUNCE_SIZE):
-            piece = bounce[: min(BOUNCE_SIZE, length - start)]
-            self._fill(piece, offset + start)
-            content[start : start + len(piece)] = piece
+        if length:
+            self._read_step(_Step(offset, length, [memoryview(content)], copy=self.direct, flush=False))
         return content
 
-    def _fill(self, view: memoryview, offset: int) -> None:
-        while view:
+    def _read_step(self, step: "_Step") -> None:
+        offset = step.offset
+        if not step.copy:
+            self._read_vector(offset, step.views)
+            return
+        for view in step.views:
+            for start in range(0, len(view), BOUNCE_SIZE):
+                piece = _bounce()[: len(view) - start]
+                self._read_vector(offset, [piece])
+                view[start : start + len(piece)] = piece
+                offset += len(piece)
+
+    def _read_vector(self, offset: int, views: list[memoryview]) -> None:
+        while views:
             try:
-                count = os.preadv(self._fd, (view,), offset)
+                count = os.preadv(self._fd, views, offset)
             except OSError as error:
-                raise self._error("read", len(view), offset, error) from None
+                raise self._error("read", sum(map(len, views)), offset, error) from None
             if not count:
                 raise OSError(errno.EIO, f"{self.path} ends at {offset}: it was cut short while in use")
-            view = view[count:]
             offset += count
+            views = _behind(views, count)
 
     def _write_vector(self, offset: int, views: list[memoryview]) -> None:
-        views = list(views)
         while views:
             try:
                 count = os.pwritev(self._fd, views, offset)
             except OSError as error:
                 raise self._error("write", sum(map(len, views)), offset, error) from None
             offset += count
-            while views and count >= len(views[0]):
-                count -= len(views.pop(0))
-            if count:
-                views[0] = views[0][count:]
+            views = _behind(views, count)
 
     def _write_copy(self, offset: int, views: list[memoryview]) -> None:
         bounce = _bounce()
@@ -396,6 +405,15 @@ class RealDisk:
     def _error(self, what: str, length: int, offset: int, error: OSError) -> OSError:
         self.failing()
         return OSError(error.errno, f"{self.path}: {what} of {length} bytes at {offset} failed: {error.strerror}")
+
+
+def _behind(views: list[memoryview], count: int) -> list[memoryview]:
+    """Returns the views without their first `count` bytes."""
+    for index, view in enumerate(views):
+        if count < len(view):
+            return [view[count:], *views[index + 1 :]]
+        count -= len(view)
+    return []
 
 
 def _no_listener() -> None:
