@@ -13,7 +13,7 @@ from corral.gfs.cache import data, dirtylimit, inodetable
 from corral.gfs.disk import device, extent
 from corral.gfs.disk import format as fmt
 from corral.gfs.journal import journal, ordered
-from corral.gfs.ops import prefetch, reading
+from corral.gfs.ops import prefetch
 from corral.gfs.space import allocation
 
 CHOICES: tuple[tuple[Any, str, tuple[int, ...]], ...] = (
@@ -32,7 +32,6 @@ CHOICES: tuple[tuple[Any, str, tuple[int, ...]], ...] = (
     (dirtylimit, "LOAD_MAX", (4, 30, 12288)),
     (data, "POOLED_MIN", (fmt.BLOCK, 3 * fmt.BLOCK, data.POOLED_MIN)),
     (device, "POOLED_RUN", (1, device.POOLED_RUN)),
-    (reading, "READ_AHEAD", (2, reading.READ_AHEAD)),
 )
 
 

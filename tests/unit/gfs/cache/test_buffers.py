@@ -167,3 +167,26 @@ def test_a_failed_read_ahead_gives_its_error_to_the_reader_and_caches_nothing() 
         m.get(handle, MIB, MIB)
     m.disk.unreadable.clear()
     assert m.get(handle) == content
+
+
+@pytest.mark.parametrize("room", [0, 2 * MIB, cache.CLEAN_MAX])
+def test_a_stream_sees_changes_that_overtake_its_read_ahead(room: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    m, handle, content = stored(12 * MIB)
+    rng, model, read = Random(room), bytearray(content), m.disk.read
+    monkeypatch.setattr(cache, "CLEAN_MAX", room)
+
+    async def late(offset: int, length: int) -> bytearray:
+        found = await read(offset, length)
+        await m.world.sleep_until(m.world.now() + rng.randrange(1_000_000))
+        return found
+
+    m.disk.read = late
+    for at in range(0, len(model), BUFFER):
+        assert m.get(handle, at, BUFFER) == model[at : at + BUFFER]
+        if rng.random() < 0.4 and at + 2 * MIB < len(model):
+            ahead, data = at + MIB + rng.randrange(64) * BLOCK, rng.randbytes(rng.choice((100, BLOCK, BUFFER)))
+            m.write("file", data, ahead)
+            model[ahead : ahead + len(data)] = data
+            m.sync()
+    m.close(handle)
+    m.unmount_clean()
