@@ -20,6 +20,7 @@ from tests.support.gfs.world import BLOCK, MemoryDisk, World
 
 GROUP = 256  # blocks
 READS_MAX = 60
+WORLDS = []  # of the running test
 
 
 class Filled:
@@ -27,6 +28,7 @@ class Filled:
 
     def __init__(self, seed=0):
         self.world = World(Random(seed))
+        WORLDS.append(self.world)
         self.run, self.cluster = self.world.run, Cluster(self.world, Random(seed))
         cluster = self.cluster
         cluster.commit_ns = SECOND
@@ -89,6 +91,9 @@ def _many_groups(monkeypatch):
     monkeypatch.setattr(nodes, "BLOCKS", 500 * GROUP)
     sparse = Sparse(-1, nodes.BLOCKS * BLOCK)
     monkeypatch.setattr(nodes, "MemoryDisk", lambda world, blocks: MemoryDisk(world, blocks, sparse))
+    yield
+    while WORLDS:
+        WORLDS.pop().abandon()  # A search leaves the count of the skipped groups behind.
 
 
 @pytest.mark.parametrize("for_run", [False, True])
