@@ -3,6 +3,7 @@
 from typing import NamedTuple
 
 from corral.dlm.recovery import Recovery
+from corral.gfs.tools.fsck.evidence import lostwrites
 from tests.support.engines import keys_pair
 from tests.support.gfs.quotas import QuotaWork
 from tests.support.plants.source import rewrite
@@ -23,6 +24,9 @@ class Bug(NamedTuple):
 
 BUGS = {
     "awaited_values_are_not_reported": Bug("DLM-9", Recovery, "_send_locks", "self._send_awaited()", "()"),
+    "undone_times_count_as_a_lost_write": Bug(
+        "CRASH-FSCK", lostwrites, "_is_newer", "differs_only_in_times(logged, dinode)", "False"
+    ),
     # These two were bugs of a checker and of a workload.
     "allowed_writers_count_as_fenced": Bug("FENCE-14", keys_pair.Host, "go_alone", "pair.barred.discard(self.me)", "0"),
     "a_full_quota_counts_as_a_failure": Bug(
