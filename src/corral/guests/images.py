@@ -7,7 +7,7 @@ the files, and `doubt` and `late_overlay` look for that before a start (GUEST-4)
 import os
 import struct
 import subprocess
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import cache
@@ -26,6 +26,7 @@ PATH_MAX: Final = 1023
 CHAIN_MAX: Final = 100
 SEARCH_MAX: Final = 2000  # The search for an overlay looks at so many names on each datastore.
 SNAPSHOT_S: Final = 600  # An overlay is created at most this long before the last write to the disk below it.
+LAG_S: Final = 60  # The time of an overlay with data is at most this much older than that of the disk below it.
 NEWER: Final = "the overlay {} may have newer data than its disk; remove it if it is not in use"
 
 
@@ -179,24 +180,39 @@ def overlays(definition: Definition, in_use: Collection[str]) -> Iterator[str]:
 
 def late_overlay(guest: Guest, mountpoint: str, in_use: Collection[str]) -> str:
     """Searches a datastore for an overlay of a guest's disk that is newer than its record. Returns a sentence about it,
-    or "". An older overlay is harmless, because the home has seen since then that the guest does not use it."""
+    or "". An older overlay is harmless, because the home has seen since then that the guest does not use it. So is one
+    whose disk was written later, because a guest writes only to the top of a chain."""
     known = guest.definition
-    disks = [*filter(os.path.exists, known.disks.values())]
-    created = min(map(os.path.getmtime, disks), default=guest.recorded_at) - SNAPSHOT_S
-    harmless = {*in_use, *known.backups, *known.running_backup}
-    for path in (each for each in _in_changed_directories(mountpoint, created) if each not in harmless):
+    written = {path: os.path.getmtime(path) for path in known.disks.values() if os.path.exists(path)}
+    created = min(written.values(), default=guest.recorded_at) - SNAPSHOT_S
+    harmless = (*in_use, *known.backups, *known.running_backup)
+    for path in _without(_in_changed_directories(mountpoint, created), harmless):
         with suppress(OSError):
-            is_late = os.path.getmtime(path) >= max(created, guest.recorded_at) and not _is_among(path, harmless)
-            if is_late and (below := backing_file(path)) and any(os.path.samefile(below, each) for each in disks):
+            changed = os.path.getmtime(path)
+            disks = [disk for disk, at in written.items() if changed >= max(at - LAG_S, guest.recorded_at)]
+            if disks and (below := backing_file(path)) and any(os.path.samefile(below, each) for each in disks):
                 return NEWER.format(path)
     return ""
 
 
-def _is_among(path: str, others: Iterable[str]) -> bool:
-    """Returns whether a file is one of `others`, which may reach its directory through a link or a bind mount."""
-    directory, name = os.path.split(path)
-    places = (place for place, other in map(os.path.split, others) if other == name)
-    return any(os.path.samefile(directory, each) for each in filter(os.path.isdir, places))
+def _without(paths: Iterable[str], others: Iterable[str]) -> Iterator[str]:
+    """Yields the files that are not among `others`, which may reach their directories through a link or a bind mount.
+    It looks only at directories, because a stat of an image takes its lock from the host that uses it."""
+    places = defaultdict[str, set[str]](set)
+    for directory, name in map(os.path.split, others):
+        places[name].add(directory)
+
+    @cache
+    def identity(directory: str) -> object:
+        with suppress(OSError):
+            status = os.stat(directory)
+            return status.st_dev, status.st_ino
+        return directory
+
+    for path in paths:
+        directory, name = os.path.split(path)
+        if directory not in places[name] and identity(directory) not in map(identity, places[name]):
+            yield path
 
 
 def _in_changed_directories(top: str, since: float) -> Iterator[str]:

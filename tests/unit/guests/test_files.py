@@ -182,6 +182,28 @@ def test_a_late_overlay_is_found_in_any_directory(tmp_path, monkeypatch):
     assert search(guest) == ""
 
 
+@pytest.mark.parametrize(("age", "is_harmless"), [(5, False), (120, True), (86400, True)])
+def test_an_overlay_is_harmless_if_its_own_disk_was_written_later(tmp_path, age, is_harmless):
+    """GUEST-2. A tool has copied an incremental backup, and the second disk of the guest is idle."""
+    (tmp_path / "backups").mkdir()
+    busy, idle = qcow2(tmp_path / "busy"), qcow2(tmp_path / "idle")
+    guest = Guest(replace(GUEST.definition, disks={"vda": str(busy), "vdb": str(idle)}), 1, recorded_at=1000)
+    os.utime(idle, (0, 1000))
+    os.utime(qcow2(tmp_path / "backups/monday", busy), (0, time.time() - age))
+    assert (images.late_overlay(guest, str(tmp_path), ()) == "") == is_harmless
+
+
+def test_the_search_leaves_an_image_alone_that_is_in_use_through_a_link(tmp_path, monkeypatch):
+    """A stat would take its lock from the host on which it runs."""
+    (tmp_path / "images").symlink_to(tmp_path)
+    guest, other = recorded(tmp_path, qcow2(tmp_path / "web")), qcow2(tmp_path / "other")
+    asked, stat = [], os.stat
+    monkeypatch.setattr(os, "stat", lambda path, **options: asked.append(path) or stat(path, **options))
+    images.late_overlay(guest, str(tmp_path), [f"{tmp_path}/images/other"])
+    assert str(tmp_path) in asked
+    assert str(other) not in asked
+
+
 def test_only_a_sign_in_the_files_shows_that_other_disks_are_newer(tmp_path):
     """GUEST-4"""
 
