@@ -241,7 +241,7 @@ def is_successor(new: Definition, guest: Guest) -> bool:
     def has_sign(path: str) -> bool:
         with suppress(OSError):
             chain = {path, *map(os.path.realpath, _chain(path))}
-            is_snapshot = chain & former and os.path.getmtime(path) >= guest.recorded_at
+            is_snapshot = chain & former and 0 < guest.recorded_at <= os.path.getmtime(path)
             is_commit = any(os.stat(each).st_mtime_ns != times[each] for each in chain & times.keys())
             return bool(is_snapshot or is_commit or chain & mirrors)
         return False

@@ -287,7 +287,8 @@ def _unexamined(guest: Guest, me: int, new: Definition) -> Definition | None:
 def _needs_proof(old: Definition, new: Definition) -> bool:
     """Returns whether a guest has failed, and libvirt has other disks for it than were last seen in use. They may come
     from a snapshot or a block job, but also from a former XML that was defined again (GUEST-4)."""
-    return old.was_running and not new.was_running and definitions.replaces_disk(new, old)
+    was_in_use = old.was_running or old.obstacle.startswith(DISPUTED)  # A service of 0.3.0 keeps only the obstacle.
+    return was_in_use and not new.was_running and definitions.replaces_disk(new, old)
 
 
 def _is_outdated(known: Definition, copy: Copy) -> bool:

@@ -234,6 +234,7 @@ class Service:
         self._store_since = None
         seen = await self.local.observe()
         self._store_since = self.machine.clock()
+        time_of_day = self.machine.time_of_day()  # The definitions may lack any change after this time (GUEST-4).
         found = await self.recorder.definitions(self._members.me, records, seen)
         await self._note_running(records, seen)
         now = self.machine.clock()
@@ -246,7 +247,7 @@ class Service:
             return True
         me = replace(self._host(error=""), testimony=seen.testimony)
         facts = Facts(
-            now, self.machine.time_of_day(), is_current, me, self.runner(now), self.peers.hosts, records.guests,
+            now, time_of_day, is_current, me, self.runner(now), self.peers.hosts, records.guests,
             seen.domains, found, self._off, starting, self.recorder.migrating, self.label,
         )  # fmt: skip
         plan = self._engine.step(facts)

@@ -5,6 +5,7 @@ from functools import partial
 from itertools import product
 
 import pytest
+from msgspec.structs import replace
 
 from corral import ClusterError, Fenced
 from corral.guests.records import CANNOT_START, KEPT_EDIT, UNCHECKED
@@ -394,6 +395,39 @@ async def a_mount_is_used_again_after_a_failure_that_corrald_has_not_announced(w
     assert host.service.me.datastores == ("data", "isos")
 
 
+async def a_write_of_a_released_service_settles_no_dispute(world):
+    await world.add_guest("g", 1)
+    host = world.hosts[1]
+    former = host.libvirt.domains["g"].stored
+    await virsh(host, "switch_image", "g", "/data/new/g")
+    await asyncio.sleep(5)
+    with faults.service_stopped(world, host):
+        await asyncio.sleep(5)
+        await virsh(host, "define", former)
+        host.libvirt.crash(host.libvirt.domains["g"])
+    await asyncio.sleep(60)
+    known = replace(world.records["g"].definition, was_running=False, stored_disks=None)
+    world.records["g"] = replace(world.records["g"], definition=known, recorded_at=0)
+    await asyncio.sleep(60)
+    assert "name different disks" in world.shown()["g"].why
+    await host.request("start", "g", force=True)
+    await runs_within(world, "g", 10)
+
+
+async def a_snapshot_during_a_slow_step_is_newer_than_the_record(world):
+    await world.add_guest("g", 1)
+    host, version = world.hosts[1], world.records["g"].version
+    world.slow_images = {"g": 2.5}
+    await virsh(host, "change", "g", "edit")
+    await asyncio.sleep(1.5)
+    await virsh(host, "switch_image", "g", "/data/other/g.s")
+    written_at = host.service.machine.time_of_day()
+    while world.records["g"].version == version:  # noqa: ASYNC110
+        await asyncio.sleep(0.01)
+    assert world.records["g"].definition.disks == {"vda": "/data/g"}
+    assert world.records["g"].recorded_at < written_at, "GUEST-4: the search would pass over the overlay"
+
+
 STORIES = (
     an_old_definition_that_is_stored_again_starts_no_old_image,
     an_edit_of_the_disks_counts_after_a_shutdown,
@@ -423,4 +457,6 @@ STORIES = (
     an_edit_during_the_restoration_of_the_disks_is_kept,
     a_failed_mount_does_not_suspend_a_guest_with_a_hot_plugged_disk,
     a_mount_is_used_again_after_a_failure_that_corrald_has_not_announced,
+    a_write_of_a_released_service_settles_no_dispute,
+    a_snapshot_during_a_slow_step_is_newer_than_the_record,
 )

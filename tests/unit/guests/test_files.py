@@ -213,6 +213,7 @@ def test_only_a_sign_in_the_files_shows_that_other_disks_are_newer(tmp_path):
     base, top, merged = qcow2(tmp_path / "a"), qcow2(tmp_path / "b", "a"), qcow2(tmp_path / "c", "b")
     guest, copy = recorded(tmp_path, top), qcow2(tmp_path / "copy")
     assert not any(map(follows, (base, merged, copy, tmp_path / "missing")))
+    assert not images.is_successor(definition.parse(xml_with(disk(merged))), replace(guest, recorded_at=0))
     assert follows(qcow2(tmp_path / "snapshot", "b"))
     assert follows(qcow2(base))
     copying = definition.parse(xml_with(disk(top, f"<mirror><source file='{copy}'/></mirror>")))
