@@ -67,11 +67,12 @@ async def dump(means: Means, disk: Disk, out: IO[bytes], *, keeps_names: bool, c
     count = 0
     if not located.is_overwritten:  # Otherwise the first block has data of another program.
         out.write(_RECORD.pack(0, _CONTENT) + LABEL)
+    masks = dict(recorder.rows)  # The dumper reads too, and must not record a block of a journal again.
     for ring in repair.rings_found.values():
         async for number, block in dumper.journal(ring):
-            recorder.rows[number // ROW] = recorder.rows.get(number // ROW, 0) & ~(1 << number % ROW)
+            masks[number // ROW] = masks.get(number // ROW, 0) & ~(1 << number % ROW)
             count += out.write(_RECORD.pack(number, _CONTENT) + block) // BLOCK
-    rows = sorted(recorder.rows.items())
+    rows = sorted(masks.items())
     for done, (index, mask) in enumerate(rows):
         means.progress("writing the dump", done, len(rows))
         numbers = [index * ROW + at for at in range(ROW) if mask >> at & 1]

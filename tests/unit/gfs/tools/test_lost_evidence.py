@@ -1,7 +1,10 @@
 """An intact file comes back although the journals and the bitmaps that show it are damaged too (GFS-106)."""
 
+import pytest
+
+from corral.api.gfs import FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE
 from corral.gfs.disk import format as fmt
-from tests.support.gfs.aged import contents, fallocate
+from tests.support.gfs.aged import contents, fallocate, fill, owned
 from tests.support.gfs.mounted import Mounted
 from tests.support.gfs.world import BLOCK
 from tests.support.gfs.wrecks import metadata_by_kind
@@ -102,3 +105,26 @@ def test_a_name_in_a_found_directory_contradicts_a_bitmap_if_the_totals_are_lost
     for number in (m.volume.root, m.volume.system[b"statfs"][1], *old):
         m.ruin(number)
     assert repaired(m, old).get(f"/lost+found/#{directory}/file") == b"small"
+
+
+@pytest.mark.parametrize("commits", [1, 45, 70])
+@pytest.mark.parametrize("lost", ["dinode", "node"])
+def test_an_added_journal_is_replayed_without_its_extents(lost: str, commits: int) -> None:
+    """No two blocks of the journal are neighbours, and 70 commits go around its end."""
+    m = Mounted(4096)
+    fill(m, "ballast")
+    for index in range(700):
+        fallocate(m, "ballast", 2 * index, 1, FALLOC_PUNCH_HOLE | FALLOC_KEEP_SIZE)
+    m.remount()
+    slot = m.run(m.fs.add_journals(1)) - 1
+    m.run(m.fs.destroy())
+    m.mount(slot)
+    for index in range(commits):
+        m.write(f"file{index}", CONTENT[:5000])
+        m.sync()
+    crashed, dinode = saved(m, *range(4096)), m.volume.system[b"journal%d" % slot][1]
+    m.run(m.fs.destroy())
+    number = dinode if lost == "dinode" else min(owned(m.disk.content, dinode))
+    assert number in metadata_by_kind(m.disk.content)[fmt.DINODE if lost == "dinode" else fmt.EXTENT_NODE]
+    files = repaired(m, crashed | {number: fmt.ZERO_BLOCK})
+    assert [index for index in range(commits) if files.get(f"/file{index}") != CONTENT[:5000]] == []

@@ -452,7 +452,7 @@ def test_a_dump_has_the_same_findings_and_no_data() -> None:
 @caught_by("GFS-100", test_a_repair_whose_result_is_not_sound_writes_nothing)
 def test_plant_the_result_is_not_verified(patch: pytest.MonkeyPatch) -> None:
     async def prepare(self: verify.Repair) -> None:
-        await self._pass(await self._replay(self.replayed, ""), 0, "", is_first=True)
+        await self._pass(await self._first_replay(), 0, "", is_first=True)
 
     patch.setattr(verify.Repair, "prepare", prepare)
 

@@ -19,7 +19,7 @@ from corral.gfs.tools.fsck.survey import Survey
 from corral.gfs.tools.fsck.system import System
 
 UNCLEAN: Final = "unclean"  # A check reports this finding with the code "journal". For a repair, a replay is no error.
-_OF_THE_RING: Final = (fmt.LOG_HEADER, fmt.LOG_DESCRIPTOR, fmt.LOG_REVOKES)
+OF_THE_RING: Final = (fmt.LOG_HEADER, fmt.LOG_DESCRIPTOR, fmt.LOG_REVOKES)
 
 
 async def sound_blocks(device: Device, ring: Ring, position: int, length: int) -> AsyncIterator[tuple[int, bytes]]:
@@ -60,9 +60,13 @@ class Journals:
         self.damaged: Final[set[int]] = set()
         self.pending: Final[dict[int, bytes]] = {}
 
-    async def replay(self, survey: Survey, system: System) -> None:
-        """Replays the sound journals into the overlay of `survey`."""
-        self.rings.update(system.guessed | system.rings)
+    @property
+    def missing(self) -> list[int]:
+        return [slot for slot in range(self._superblock.journals) if slot not in self.rings]
+
+    async def replay(self, survey: Survey, system: System, found: dict[int, Ring]) -> None:
+        """Replays the sound journals into the overlay of `survey`. `found` has the rings from a search."""
+        self.rings.update(found | system.guessed | system.rings)
         slots = sorted({*range(self._superblock.journals), *self.rings})  # A mount counts all that have names.
         for done, slot in enumerate(slots):
             survey.progress("journals", done, len(slots))
@@ -71,6 +75,9 @@ class Journals:
                 message = f"journal {slot} cannot be found; if its node had failed, its last changes are lost"
                 survey.findings.add_unnamed("journal", 0, message)
                 continue
+            if slot in found:
+                message = f"only a search has found journal {slot}; if its node had failed, changes may be lost"
+                survey.findings.add_unnamed("journal", 0, message)
             try:
                 state = await scan(self._device, ring, slot, self._superblock.uuid)
                 await self._refuse_outdated(slot, state)
@@ -130,6 +137,6 @@ class Journals:
                 count = min(fmt.LOG_LIST.unpack_from(block, fmt.HEADER_SIZE)[1], fmt.LOG_REVOKES_MAX)
                 for at in range(fmt.LOG_AT, fmt.LOG_AT + count * fmt.LOG_REVOKE.size, fmt.LOG_REVOKE.size):
                     images.pop(fmt.LOG_REVOKE.unpack_from(block, at)[0], None)
-            elif kind_of(block) not in _OF_THE_RING and fmt.fsid_of(block) in (0, self._superblock.fsid):
+            elif kind_of(block) not in OF_THE_RING and fmt.fsid_of(block) in (0, self._superblock.fsid):
                 images[number_of(block)] = block
         self.pending.update(images)

@@ -2,7 +2,7 @@
 own address, and the latter two have their owner."""
 
 from array import array
-from collections.abc import Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Final, final
 
 from corral.gfs.disk import format as fmt
@@ -87,9 +87,10 @@ async def _hidden_dinodes(survey: Survey, indexes: set[int]) -> list[int]:
     return sorted(hidden)
 
 
-async def scan(survey: Survey, groups: Groups, is_empty: Callable[[int, int], bool]) -> Found:
-    """Reads the unclaimed blocks. It leaves out those that a trusted bitmap records as free."""
-    found, blocks = Found(), survey.blocks
+async def unclaimed_runs(
+    survey: Survey, groups: Groups, is_empty: Callable[[int, int], bool]
+) -> AsyncIterator[list[tuple[int, int]]]:
+    """Yields batches of runs that cover the unclaimed blocks, except those that a trusted bitmap records as free."""
     indexes = sorted({*groups.differing(), *groups.doubted})
     done, total = 0, sum(map(groups.unsearched, indexes))
     for index in indexes:
@@ -110,10 +111,16 @@ async def scan(survey: Survey, groups: Groups, is_empty: Callable[[int, int], bo
             survey.progress("unclaimed blocks", min(done, total), total)
             batch = runs[at : at + PIECES]
             done += sum(length for _, length in batch)
-            for number, _, block in await _metadata_of(blocks.device, batch):
-                if blocks.is_ours(block) and number not in blocks.pending and survey.is_unclaimed(number):
-                    found.add(number, block)
-    found.dinodes.extend(await _hidden_dinodes(survey, set(indexes)))
+            yield batch
+
+
+async def scan(survey: Survey, groups: Groups, is_empty: Callable[[int, int], bool]) -> Found:
+    found, blocks = Found(), survey.blocks
+    async for runs in unclaimed_runs(survey, groups, is_empty):
+        for number, _, block in await _metadata_of(blocks.device, runs):
+            if blocks.is_ours(block) and number not in blocks.pending and survey.is_unclaimed(number):
+                found.add(number, block)
+    found.dinodes.extend(await _hidden_dinodes(survey, {*groups.differing(), *groups.doubted}))
     for number, image in sorted(blocks.pending.items()):
         if survey.is_unclaimed(number):
             found.add(number, image)

@@ -19,6 +19,7 @@ from corral.gfs.tools.fsck.blocks import Blocks
 from corral.gfs.tools.fsck.claims import Range
 from corral.gfs.tools.fsck.evidence.history import History
 from corral.gfs.tools.fsck.evidence.lostwrites import LostWrites, give_up_images
+from corral.gfs.tools.fsck.evidence.rings import search_rings
 from corral.gfs.tools.fsck.findings import Findings, Progress, Report, Scratch
 from corral.gfs.tools.fsck.groups import Groups
 from corral.gfs.tools.fsck.locate import IsEmpty
@@ -100,7 +101,7 @@ class Repair:
         for attempt in range(PASSES):
             prefix = "the result: " * bool(attempt)
             before = self.findings.count
-            journals = await (self._replay(self.repaired, prefix) if attempt else self._first_replay())
+            journals = await (self._replay(self.repaired, prefix, {}) if attempt else self._first_replay())
             before += journals.unclean
             await self._pass(journals, before, prefix, is_first=not attempt)
             if self.findings.count == before:
@@ -109,30 +110,35 @@ class Repair:
 
     async def _first_replay(self) -> Journals:
         """A replay that takes a block back follows a crash (GFS-84), or the journal has lost its end. Only a crash
-        gives a sound filesystem. Otherwise the newer blocks stay."""
-        count = self.findings.count
-        journals = await self._replay(self.replayed, "")
-        if not journals.takes_back:
-            return journals
-        history = History(Device(self._means.world, self.replayed), self.superblock, journals)
-        groups = (await self._walk(journals, history, "", is_first=True)).groups
-        is_sound = groups.is_whole() and self.findings.count == count + journals.unclean
-        self.findings.keep(count)
-        self.closings.clear()
-        self.report.journals_replayed = []
-        for overlay in (self.replayed, self.repaired):
-            for number in list(overlay.numbers()):
-                overlay.forget(number)
-        return await self._replay(self.replayed, "", may_take_back=is_sound)
+        gives a sound filesystem. Otherwise the newer blocks stay. The search for a missing journal needs a walk too."""
+        count, found = self.findings.count, {}
+        journals = await self._replay(self.replayed, "", {})
+        if journals.missing or journals.takes_back:
+            history = History(Device(self._means.world, self.replayed), self.superblock, journals)
+            survey, _, groups, *_ = await self._walk(journals, history, "", is_first=True)
+            is_sound = groups.is_whole() and self.findings.count == count + journals.unclean
+            if journals.missing:
+                rings = await search_rings(survey, groups, self._is_empty)
+                found = {slot: rings[slot] for slot in journals.missing if slot in rings}
+            self.findings.keep(count)
+            self.closings.clear()
+            self.report.journals_replayed = []
+            for overlay in (self.replayed, self.repaired):
+                for number in list(overlay.numbers()):
+                    overlay.forget(number)
+            journals = await self._replay(self.replayed, "", found, may_take_back=is_sound)
+        self.rings_found = journals.rings
+        return journals
 
-    async def _replay(self, overlay: Overlay, prefix: str, *, may_take_back: bool = True) -> Journals:
+    async def _replay(
+        self, overlay: Overlay, prefix: str, found: dict[int, Ring], *, may_take_back: bool = True
+    ) -> Journals:
         survey = self._survey(overlay, {}, prefix)
         await self._restore_master(survey)
         system = System(survey)
         await system.find()
         journals = Journals(Device(self._means.world, overlay), survey.superblock, may_take_back=may_take_back)
-        await journals.replay(survey, system)
-        self.rings_found = self.rings_found or journals.rings
+        await journals.replay(survey, system, found)
         self.report.journals_replayed += journals.replayed
         self.closings.update(journals.closings)
         for number, header in journals.closings.items():

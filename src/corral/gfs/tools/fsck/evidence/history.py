@@ -94,8 +94,7 @@ class History:
 
     def may_lack_replay(self) -> bool:
         """Returns whether a journal is damaged or missing. Its commits may never have reached their places."""
-        journals = self._journals
-        return bool(journals.damaged) or any(slot not in journals.rings for slot in range(self._superblock.journals))
+        return bool(self._journals.damaged or self._journals.missing)
 
     def owners(self, kind: int) -> list[int]:
         return sorted(owner for each, owner in self._images if each == kind)
