@@ -128,3 +128,32 @@ def test_an_added_journal_is_replayed_without_its_extents(lost: str, commits: in
     assert number in metadata_by_kind(m.disk.content)[fmt.DINODE if lost == "dinode" else fmt.EXTENT_NODE]
     files = repaired(m, crashed | {number: fmt.ZERO_BLOCK})
     assert [index for index in range(commits) if files.get(f"/file{index}") != CONTENT[:5000]] == []
+
+
+def forget(m: Mounted) -> None:
+    """Overwrites the old commits in the journal."""
+    for index in range(100):
+        m.write("log", b"%d" % index)
+        m.sync()
+
+
+def test_no_bitmap_is_trusted_if_the_totals_and_a_directory_are_lost() -> None:
+    m = Mounted(4096)
+    m.touch("log")
+    m.remount()
+    old = saved(m, *(each.number for each in m.volume.rgrps))
+    m.write("file", CONTENT)
+    forget(m)
+    m.run(m.fs.destroy())
+    lost = dict.fromkeys([m.volume.root, m.volume.system[b"statfs"][1]], fmt.ZERO_BLOCK)
+    assert CONTENT in repaired(m, old | lost).values()
+
+
+def test_a_header_in_a_damaged_old_commit_shows_that_the_bitmap_is_outdated() -> None:
+    m = Mounted(4096)
+    old, earlier = saved(m, *(each.number for each in m.volume.rgrps)), log_headers(m)
+    m.write("file", CONTENT)
+    m.sync()
+    lost = [m.volume.system[b"statfs"][1], *(header + 1 for header in log_headers(m) - earlier)]
+    m.run(m.fs.destroy())
+    assert repaired(m, old | dict.fromkeys(lost, fmt.ZERO_BLOCK)).get("/file") == CONTENT

@@ -12,6 +12,7 @@ from corral.gfs.disk.format import DINODE_STATE, FREE, STATE_NAMES, UNLINKED, US
 from corral.gfs.disk.rgrp import Rgrp, count_state
 from corral.gfs.locking.glock import RGRP, Glock
 from corral.gfs.tools.fsck.claims import Range, ranges_in, select, spread
+from corral.gfs.tools.fsck.names import DIRECTORY
 from corral.gfs.tools.fsck.survey import Survey
 
 NAMED_MAX: Final = 20  # differing blocks that are named one by one for each group
@@ -171,12 +172,12 @@ class Groups:
         lacks_dinodes = self.counted is not None and self.counted.dinodes > self.recorded.dinodes
         return not self.agree() and (lacks_dinodes or bool(self.damaged) or not self.is_whole())
 
-    async def judge(self, committed: dict[int, int], unproven: dict[int, int]) -> None:
-        """Decides which bitmaps can be trusted, by the highest generation of each header in the journals. An `unproven`
-        one may be of a torn commit, so it counts only if the totals do not confirm the bitmaps."""
+    async def judge(self, committed: dict[int, int], logged: dict[int, int]) -> None:
+        """Decides which bitmaps can be trusted, by the highest generation of each header in the journals. One that is only
+        `logged` may be of a torn commit, so it counts only if the totals do not confirm the bitmaps."""
         self.outdated.update(self._older_than(committed))
         if self.recorded != self.counted:
-            self.doubted.update(self._older_than(unproven))
+            self.doubted.update(self._older_than(logged))
             self.outdated.update(self._restored)
         self.doubted.update(self.damaged, self.outdated, await self.contradicted())
         if not self._fit_totals():
@@ -193,8 +194,11 @@ class Groups:
         return sorted(named | claimed)
 
     def _fit_totals(self) -> bool:
-        """Returns whether errors in the `doubted` groups alone can explain why the bitmaps differ from the totals."""
-        if self.counted is None or self.counted in (self.recorded, self.claimed()):
+        """Returns whether errors in the `doubted` groups alone can explain why the bitmaps differ from the totals.
+        Without totals, nothing checks the bitmaps for the blocks to which only a lost directory or node has led."""
+        if self.counted is None:
+            return not (self._survey.is_suspect or any(each.entry.type == DIRECTORY for each in self._survey.missing))
+        if self.counted in (self.recorded, self.claimed()):
             return True
         trusted = [each for index, each in self._recorded.items() if index not in self.doubted]
         free = self.counted.free - sum(each.free for each in trusted)

@@ -177,7 +177,7 @@ class Repair:
         if is_first or not seems_clean:  # A disk that has lost all writes of a commit seems clean.
             await history.load(survey.progress, only_runs=seems_clean)
             groups.doubted.update(self._contradicted if is_first else ())
-            await groups.judge(history.of_groups(is_committed=True), history.of_groups(is_committed=False))
+            await groups.judge(history.groups_committed, history.groups_logged)
         return _Walked(survey, system, groups, walk, settlement)
 
     async def _first_walk(self, journals: Journals, history: History) -> _Walked:

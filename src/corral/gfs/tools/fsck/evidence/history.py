@@ -14,12 +14,13 @@ from corral.gfs.disk.superblock import Superblock
 from corral.gfs.journal.replay import LogHeader, read_commit, read_headers
 from corral.gfs.journal.ring import Ring
 from corral.gfs.tools.fsck.blocks import formal_of, generation_of, kind_of, number_of, owner_of, seems_former, stamp_of
+from corral.gfs.tools.fsck.claims import merged, overlaps
 from corral.gfs.tools.fsck.findings import Progress
 from corral.gfs.tools.fsck.replay import Journals, sound_blocks
 
 SKEW: Final = 600 * SECOND  # The clocks of two nodes are assumed to differ by less.
 NEVER: Final = 1 << 64
-_KINDS: Final = (fmt.DINODE, fmt.EXTENT_NODE, fmt.LEAF, fmt.RGRP)
+_KINDS: Final = (fmt.DINODE, fmt.EXTENT_NODE, fmt.LEAF)
 
 
 class Image(NamedTuple):
@@ -47,6 +48,8 @@ class History:
         self._superblock: Final = superblock
         self._journals: Final = journals
         self._images: Final[dict[tuple[int, int], list[Image]]] = {}
+        self.groups_logged: Final[dict[int, int]] = {}  # This has the highest generation of each header of a group.
+        self.groups_committed: Final[dict[int, int]] = {}  # This leaves out the images that may be of a torn commit.
         self._since: Final[dict[int, int]] = {}  # Each journal has all its commits from this time on.
 
     async def load(self, progress: Progress, *, only_runs: bool = False) -> None:
@@ -57,17 +60,22 @@ class History:
         self._since.update(dict.fromkeys([*range(self._superblock.journals), *rings], NEVER))
         for done, (slot, ring) in enumerate(sorted(rings.items())):
             progress("old commits", done, len(rings))
-            start, length = await self._read_run(slot, ring) if slot not in self._journals.damaged else (0, 0)
+            headers = await read_headers(self._device, ring, slot, self._superblock.uuid)
+            start, length = await self._read_run(slot, ring, [] if slot in self._journals.damaged else headers)
             if only_runs:
                 continue
+            # A commit with a successor was whole once, even if it is damaged now.
+            runs = (run for header in headers[1:] for run in ring.runs(header.position, header.length))
+            ended = merged([(first, first + count) for first, count in runs])
             rest = (start + length) % ring.blocks
             async for address, block in sound_blocks(self._device, ring, rest, ring.blocks - length):
                 self._add(block, address, slot, None, {})
+                self._add_group(block, is_committed=overlaps(address, address + 1, ended))
 
-    async def _read_run(self, slot: int, ring: Ring) -> tuple[int, int]:
+    async def _read_run(self, slot: int, ring: Ring, headers: list[LogHeader]) -> tuple[int, int]:
         """Returns the position and the length of the run."""
         start = length = 0
-        for header in await read_headers(self._device, ring, slot, self._superblock.uuid):
+        for header in headers:
             end = header.position + header.length
             if length and (end % ring.blocks != start or length + header.length > ring.blocks):
                 break
@@ -76,6 +84,7 @@ class History:
                 dinodes = {number: block for number, block in commit[0] if kind_of(block) == fmt.DINODE}
                 for position, (_, block) in enumerate(commit[0], end - header.tags):
                     self._add(block, ring.address(position % ring.blocks), slot, header, dinodes)
+                    self._add_group(block, is_committed=True)
                 start, length = header.position, length + header.length
                 self._since[slot] = header.wall_ns + SKEW if header.sequence > 1 else 0
         return start, length
@@ -85,12 +94,17 @@ class History:
         if kind == fmt.DINODE and header is None and seems_former(block, self._superblock):
             return  # mkfs does not erase the journals.
         if kind in _KINDS and fmt.fsid_of(block) in (0, self._superblock.fsid):
-            owner = number if kind in (fmt.DINODE, fmt.RGRP) else owner_of(block)
+            owner = number if kind == fmt.DINODE else owner_of(block)
             dinode = dinodes.get(owner, fmt.ZERO_BLOCK)
             formal, wall_ns = formal_of(block) or formal_of(dinode), 0 if header is None else header.wall_ns
             order = header is not None, stamp_of(dinode)[1], generation_of(dinode), generation_of(block)
             image = Image(*order, number, formal, address, slot, wall_ns)
             self._images.setdefault((kind, owner), []).append(image)
+
+    def _add_group(self, block: bytes, *, is_committed: bool) -> None:
+        if kind_of(block) == fmt.RGRP and fmt.fsid_of(block) in (0, self._superblock.fsid):
+            for highest in (self.groups_logged, self.groups_committed)[: 1 + is_committed]:
+                highest[number_of(block)] = max(highest.get(number_of(block), 0), generation_of(block))
 
     def may_lack_replay(self) -> bool:
         """Returns whether a journal is damaged or missing. Its commits may never have reached their places."""
@@ -100,17 +114,12 @@ class History:
         return sorted(owner for each, owner in self._images if each == kind)
 
     def images(self, kind: int, owner: int) -> list[Image]:
-        """Returns the images of this kind that belong to the inode or the group in block `owner`, newest first."""
+        """Returns the images of this kind that belong to the inode in block `owner`, newest first."""
         return sorted(self._images.get((kind, owner), []), reverse=True)
 
     def newest(self, kind: int, owner: int, formal: int) -> dict[int, Image]:
         """Returns the newest image of each block of this kind that is known to be of the file `formal`."""
         return {image.number: image for image in reversed(self.images(kind, owner)) if image.formal == formal}
-
-    def of_groups(self, *, is_committed: bool) -> dict[int, int]:
-        """Returns the highest generation of each header of a group, inside the runs or outside them."""
-        images = [image for number in self.owners(fmt.RGRP) for image in reversed(self.images(fmt.RGRP, number))]
-        return {image.number: image.generation for image in images if image.is_committed == is_committed}
 
     def is_last(self, newest: Image) -> bool:
         """Returns whether the newest image of a block is certainly from its last commit. That is so if all other
