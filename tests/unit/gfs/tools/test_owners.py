@@ -18,8 +18,8 @@ from tests.support.plants.beside import caught_by
 
 
 class Lun(Mounted):
-    def __init__(self) -> None:
-        super().__init__(4096, journal_blocks=64)
+    def __init__(self, journal_blocks: int = 64) -> None:
+        super().__init__(4096, journal_blocks=journal_blocks)
         self.touch("log")
 
     def number(self, path: str) -> int:
@@ -437,6 +437,46 @@ def test_a_file_that_lacks_a_node_is_in_doubt_if_commits_are_lost() -> None:
     old = {at: block for at, block in old.items() if m.block(at) != b"B" * BLOCK}
     _, files = m.repaired(old | dict.fromkeys(map(ring.address, range(ring.blocks)), fmt.ZERO_BLOCK))
     assert not files.get("/image", b"").count(b"B"), "GFS-144"
+
+
+@pytest.mark.parametrize("witness", ["image", "other"])
+@pytest.mark.parametrize("extents", [20, 200])
+def test_the_remains_of_lost_commits_show_that_a_whole_tree_is_outdated(witness: str, extents: int) -> None:
+    """The journal has lost its headers, and has only the images of the old or of the new owner of some blocks."""
+    m = Lun(journal_blocks=128)
+    m.thin("image", b"A", extents)
+    m.thin("other", b"B", extents)
+    fill(m, "ballast")
+    m.remount()
+    ring, kinds = m.volume.journal.ring, wrecks.metadata_by_kind(m.disk.content)
+    old = {at: m.block(at) for kind in (fmt.DINODE, fmt.RGRP, fmt.EXTENT_NODE) for at in kinds.get(kind, ())}
+    m.trim("image", 0, 36)
+    m.write("other", b"B" * 8 * BLOCK, 2 * extents * BLOCK)
+    m.sync()
+    kept = {m.number(witness), *owned(m.disk.content, m.number(witness))}
+    for at in map(ring.address, range(ring.blocks)):
+        old[at] = m.block(at) if fmt.HEADER.unpack_from(m.block(at))[3] in kept else fmt.ZERO_BLOCK
+    _, files = m.repaired(old)
+    assert not files.get("/image", b"").count(b"B"), "GFS-144"
+    assert {"/other", "/ballast"} <= files.keys()
+
+
+def test_a_bitmap_that_a_repair_has_rebuilt_is_newer_than_its_old_commits() -> None:
+    """Otherwise it seems outdated, and no longer shows that a file has lost a write."""
+    m = Lun()
+    for index in range(10):
+        m.write("image", b"A" * 2 * BLOCK, 2 * index * BLOCK)
+        m.sync()
+    m.repaired(dict.fromkeys((each.number for each in m.volume.rgrps), fmt.ZERO_BLOCK))
+    m.move_to(1)
+    old = {m.number("image"): m.block(m.number("image"))}
+    m.trim("image", 0, 20)
+    fill(m, "other")
+    m.sync()
+    m.rm("other")
+    m.forget()
+    _, files = m.repaired(old)
+    assert not files.get("/image", b"").strip(b"A\0"), "GFS-144"
 
 
 def test_a_root_that_seems_older_than_its_filesystem_keeps_its_names() -> None:

@@ -53,6 +53,7 @@ class Groups:
         self.outdated: Final[set[int]] = set()  # These have a newer header in a journal, or may have lost one.
         self._restored: Final[set[int]] = set()  # An image from a damaged journal stands in for a lost bitmap.
         self._generations: Final[dict[int, int]] = {}
+        self._logged: Final[dict[int, int]] = {}
         self.is_overwritten = False  # A header has been replaced by something that is no block of corral.
         self._recorded: Final[dict[int, _Summary]] = {}
         self._claimed: Final[dict[int, _Summary]] = {}
@@ -173,8 +174,9 @@ class Groups:
         return not self.agree() and (lacks_dinodes or bool(self.damaged) or not self.is_whole())
 
     async def judge(self, committed: dict[int, int], logged: dict[int, int]) -> None:
-        """Decides which bitmaps can be trusted, by the highest generation of each header in the journals. One that is only
-        `logged` may be of a torn commit, so it counts only if the totals do not confirm the bitmaps."""
+        """Decides which bitmaps can be trusted, by the highest generation of each header in the journals. One that is
+        only `logged` may be of a torn commit, so it counts only if the totals do not confirm the bitmaps."""
+        self._logged.update(logged)
         self.outdated.update(self._older_than(committed))
         if self.recorded != self.counted:
             self.doubted.update(self._older_than(logged))
@@ -253,6 +255,8 @@ class Groups:
                 rgrp = await self._read(index)
                 self._report(rgrp, bits)
             rgrp.correct(bits)
+            # Otherwise an old commit would make the new header look outdated.
+            rgrp.generation = max(rgrp.generation, self._logged.get(rgrp.number, 0))
             for meta in rgrp.changes():
                 meta.generation %= 1 << 63
                 self._survey.blocks.write(meta)

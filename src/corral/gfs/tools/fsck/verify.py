@@ -18,6 +18,7 @@ from corral.gfs.tools.fsck.adopt import Adoption, enter_unlinked
 from corral.gfs.tools.fsck.blocks import Blocks
 from corral.gfs.tools.fsck.claims import Range
 from corral.gfs.tools.fsck.evidence.history import History
+from corral.gfs.tools.fsck.evidence.lostcommits import doubt_freed
 from corral.gfs.tools.fsck.evidence.lostwrites import LostWrites, give_up_images
 from corral.gfs.tools.fsck.evidence.rings import search_rings
 from corral.gfs.tools.fsck.findings import Findings, Progress, Report, Scratch
@@ -175,7 +176,7 @@ class Repair:
         survey.next_formal = formals.first_unused(survey, system)
         seems_clean = groups.agree() and not survey.superblock.is_damaged
         if is_first or not seems_clean:  # A disk that has lost all writes of a commit seems clean.
-            await history.load(survey.progress, only_runs=seems_clean)
+            await history.load(survey.progress, only_runs=seems_clean and not journals.damaged)
             groups.doubted.update(self._contradicted if is_first else ())
             await groups.judge(history.groups_committed, history.groups_logged)
         return _Walked(survey, system, groups, walk, settlement)
@@ -226,6 +227,7 @@ class Repair:
             walked = await self._first_walk(journals, history)
             orphans = await self._adopt(walked, history)
             if self._contradicted.issuperset(contradicted := await walked.groups.contradicted()):
+                await doubt_freed(walked.survey, history, self._survey(self.replayed, {}, ""), journals.damaged)
                 await give_up_images(walked.survey, history)
                 return walked, orphans
             self._contradicted.update(contradicted)

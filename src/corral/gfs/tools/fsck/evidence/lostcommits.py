@@ -1,0 +1,73 @@
+"""Doubts the files whose blocks a lost commit has freed (GFS-144).
+
+If the commits of a damaged journal have never reached their places, the old trees and the old bitmaps agree, although
+the data of other files lies in their blocks. The images that are left of these commits are the only evidence. They are
+not used, because the other blocks of their commits are lost.
+"""
+
+from contextlib import suppress
+
+from corral.gfs.disk import format as fmt
+from corral.gfs.disk.extentnode import MARK, SHARE
+from corral.gfs.disk.format import BlockDamaged
+from corral.gfs.tools.fsck.blocks import changed_at, formal_of, generation_of
+from corral.gfs.tools.fsck.claims import Range, divide, merged, overlaps
+from corral.gfs.tools.fsck.conflicts import claimants
+from corral.gfs.tools.fsck.evidence.history import History
+from corral.gfs.tools.fsck.parts import Parts, range_of
+from corral.gfs.tools.fsck.survey import NO_FAMILY, Survey
+
+
+async def doubt_freed(survey: Survey, history: History, placed: Survey, damaged: set[int]) -> None:
+    """Doubts a file if a later version of it lacks one of its blocks, or a later version of another file has one.
+    `damaged` has the slots of the damaged journals, and `placed` reads the disk without the changes of `survey`."""
+    gains: list[tuple[int, list[Range]]] = []
+    for number in history.owners(fmt.DINODE) if damaged else ():
+        with suppress(BlockDamaged):
+            new = await _later_version(survey, history, placed, number, damaged)
+            if new is None:
+                continue
+            had: list[Range] = []
+            if survey.is_entered(number):
+                old = await survey.reader.parts(number)
+                had = merged([*map(range_of, survey.files.get(number, old.tree.items))])
+                if _has_freed(old, new):
+                    survey.guess(number, old.tree.items)
+            if new.is_whole and new.inode.nlink:
+                own = [extent for extent in new.tree.items if not extent[1] & (MARK | SHARE)]
+                pieces = [part for item in own for each in survey.taken(item, NO_FAMILY) for part in divide(*each, had)]
+                if taken := merged([(first, end) for first, end, is_old in pieces if not is_old]):
+                    gains.append((new.inode.ctime_ns, taken))
+    if gains:
+        async for parts, extents in claimants(survey, merged([each for _, taken in gains for each in taken])):
+            later = merged([each for time_ns, taken in gains if time_ns > parts.inode.ctime_ns for each in taken])
+            survey.guess(parts.inode.number, [extent for extent in extents if overlaps(*range_of(extent), later)])
+
+
+def _has_freed(old: Parts, new: Parts) -> bool:
+    if not new.inode.nlink or new.inode.formal != old.inode.formal:
+        return bool(old.inode.nlink)
+    if not new.is_whole:
+        return new.inode.blocks < old.inode.blocks
+    kept = merged([*map(range_of, new.tree.items)])
+    return not all(piece[2] for item in old.tree.items if not item[1] & MARK for piece in divide(*range_of(item), kept))
+
+
+async def _later_version(
+    survey: Survey, history: History, placed: Survey, number: int, slots: set[int]
+) -> Parts | None:
+    """Returns the last version of a file in these journals, if it is later than the dinode in its block."""
+    images = [await history.read(each) for each in history.images(fmt.DINODE, number) if each.slot in slots]
+    if not images or number in survey.reserved or not (survey.is_entered(number) or survey.is_unclaimed(number)):
+        return None
+    dinode = max(images, key=lambda image: (changed_at(image), generation_of(image)))
+    with suppress(BlockDamaged):
+        now = bytes(await survey.blocks.read(number, fmt.DINODE))
+        is_same, lead_ns = formal_of(now) == formal_of(dinode), changed_at(dinode) - changed_at(now)
+        if lead_ns < 0 or (generation_of(dinode) <= generation_of(now) if is_same else not lead_ns):
+            return None
+    placed.blocks.propose(number, dinode)
+    for image in reversed(history.images(fmt.EXTENT_NODE, number)):
+        if image.slot in slots and image.formal in (0, formal_of(dinode)):
+            placed.blocks.pending[image.number] = await history.read(image)
+    return await placed.reader.parts(number)
