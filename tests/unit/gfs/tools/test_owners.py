@@ -479,6 +479,26 @@ def test_a_bitmap_that_a_repair_has_rebuilt_is_newer_than_its_old_commits() -> N
     assert not files.get("/image", b"").strip(b"A\0"), "GFS-144"
 
 
+def test_a_journal_shows_that_a_found_dinode_without_the_fsid_is_not_forged() -> None:
+    """An outdated file claims its blocks, and neither a name nor a bitmap is left of it."""
+    m = Lun(journal_blocks=128)
+    m.write("image", b"A" * 40 * BLOCK)
+    m.mkdir("d")
+    m.touch("d/new")
+    fill(m, "ballast")
+    m.remount()
+    old = {m.number("image"): m.block(m.number("image")), m.number("d"): fmt.ZERO_BLOCK}
+    m.truncate("image", 0)
+    m.forget()
+    m.forget()
+    m.remount()
+    m.volume.journal.fsid = 0
+    m.write("d/new", b"B" * 20 * BLOCK)
+    m.sync()
+    _, files = m.repaired(old | dict.fromkeys((each.number for each in m.volume.rgrps), fmt.ZERO_BLOCK))
+    assert b"B" * 20 * BLOCK in files.values(), "GFS-106"
+
+
 def test_a_root_that_seems_older_than_its_filesystem_keeps_its_names() -> None:
     """The repair of 0.2.0 makes a new root without an fsid, and the clock of its host may be wrong."""
     m = Lun()

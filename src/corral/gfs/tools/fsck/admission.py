@@ -13,6 +13,7 @@ from corral.gfs.disk.extentnode import NUMBER
 from corral.gfs.disk.format import DINODE_STATE, FREE, UNLINKED, USED, BlockDamaged
 from corral.gfs.tools.fsck.claims import Claims, Range, divide, merged
 from corral.gfs.tools.fsck.conflicts import claimants
+from corral.gfs.tools.fsck.evidence.history import History
 from corral.gfs.tools.fsck.groups import Groups
 from corral.gfs.tools.fsck.scan import Found
 from corral.gfs.tools.fsck.survey import Survey
@@ -26,9 +27,10 @@ class Admission:
     """Admits found dinodes to the repaired filesystem. `parents` maps each admitted directory to the parent that its
     dinode names."""
 
-    def __init__(self, survey: Survey, groups: Groups) -> None:
+    def __init__(self, survey: Survey, groups: Groups, history: History) -> None:
         self._survey: Final = survey
         self._groups: Final = groups
+        self._history: Final = history
         self._trust: Final = Claims(survey.claims.groups)
         self.parents: Final[dict[int, int]] = {}
 
@@ -63,7 +65,7 @@ class Admission:
             taken = [(first, end) for first, end, is_removed in pieces if not is_removed]
             if trust != FREE and not taken:
                 self._admit(number, head, trust)
-            elif taken and is_marked:
+            elif taken and (is_marked or self._history.knows(bytes(block))):
                 contested.append((number, head, taken))
         await self._admit_newer(contested)
 
@@ -95,7 +97,7 @@ class Admission:
 
     async def _admit_newer(self, contested: list[tuple[int, dict[str, Any], list[Range]]]) -> None:
         """Admits each contested dinode that is newer than all files that claim its blocks, because these files may be
-        outdated. A guest cannot forge such a dinode, because it does not know the fsid."""
+        outdated. A guest cannot forge such a dinode, because it has the fsid or a journal knows its file."""
         if not contested:
             return
         changed: list[tuple[int, int, int]] = []

@@ -69,7 +69,7 @@ class Adoption:
         self._history: Final = history
         self._found: Final = found
         self._root_formal: Final = root_formal
-        self._admission: Final = Admission(survey, groups)
+        self._admission: Final = Admission(survey, groups, history)
         self._extents: Final = FoundExtents(survey, groups, history, found)
         self._files: Final[list[Missing]] = []  # These are restored when all sound files have claimed their blocks.
         self._outdated: Final[set[int]] = (

@@ -127,6 +127,11 @@ class History:
         others = [since for slot, since in self._since.items() if slot != newest.slot]
         return newest.is_committed and newest.wall_ns >= max(others, default=0)
 
+    def knows(self, dinode: bytes) -> bool:
+        """Returns whether a run has a version of this dinode, which is therefore not forged by a guest."""
+        images = self.images(fmt.DINODE, number_of(dinode))
+        return any(image.is_committed and (image.formal, image.btime_ns) == stamp_of(dinode) for image in images)
+
     def complete_since(self, dinode: bytes) -> int:
         """Returns the earliest generation of a dinode from which on the journals have all commits of its file."""
         images, stamp = self.images(fmt.DINODE, number_of(dinode)), stamp_of(dinode)
