@@ -65,6 +65,11 @@ def _block(image: bytes | bytearray, number: int) -> bytes:
     return bytes(image[number * BLOCK : (number + 1) * BLOCK])
 
 
+def _is_near(block: bytes, other: bytes) -> bool:
+    """Returns whether two blocks differ in at most one bit, which a repair corrects."""
+    return (int.from_bytes(block) ^ int.from_bytes(other)).bit_count() <= 1
+
+
 def metadata_by_kind(image: bytes) -> dict[int, list[int]]:
     """Returns the blocks with a header by their kind. Images in journals have the kind 0."""
     found: dict[int, list[int]] = {}
@@ -188,9 +193,7 @@ class Wreck:
         try:
             return m.run(fsck.check(m.world, disk or m.disk, choice=Choice(self.choice, "c:n"), **options))
         except MountRefused as error:
-            same = [
-                n for n in self.superblocks() if self.image[n * BLOCK :][:BLOCK] == self.old.image[n * BLOCK :][:BLOCK]
-            ]
+            same = [n for n in self.superblocks() if _is_near(_block(self.image, n), _block(self.old.image, n))]
             sound = [number for number in self.superblocks() if number not in self.damaged] or same
             if self.choice is not None or "--superblock" not in str(error) or not sound:
                 raise
