@@ -50,9 +50,9 @@ def torn_journal(m: Mounted) -> dict[int, bytes]:
     """Returns the damage that takes the first journal back to its present state, with a hole in its first commit."""
     m.write("last", b"")
     m.sync()
-    first = min(log_headers(m))
+    ring = m.volume.journal.ring
     descriptor = min(metadata_by_kind(m.disk.content)[fmt.LOG_DESCRIPTOR])
-    return saved(m, *range(first, first + 256)) | {descriptor: fmt.ZERO_BLOCK}
+    return saved(m, *map(ring.address, range(ring.blocks))) | {descriptor: fmt.ZERO_BLOCK}
 
 
 def test_a_bitmap_from_a_damaged_journal_takes_no_name_from_a_later_file() -> None:
@@ -157,3 +157,19 @@ def test_a_header_in_a_damaged_old_commit_shows_that_the_bitmap_is_outdated() ->
     lost = [m.volume.system[b"statfs"][1], *(header + 1 for header in log_headers(m) - earlier)]
     m.run(m.fs.destroy())
     assert repaired(m, old | dict.fromkeys(lost, fmt.ZERO_BLOCK)).get("/file") == CONTENT
+
+
+def test_the_image_of_a_removed_dinode_takes_nothing_from_the_file_in_its_block() -> None:
+    m = Mounted(4096)
+    m.mkdir("d")
+    m.sync()
+    for index in range(20):
+        m.touch(f"d/removed{index}")
+    journal, lost = torn_journal(m), number_of(m, "d")
+    for index in range(20):
+        m.rm(f"d/removed{index}")
+    m.remount()
+    fill(m, "file")
+    content = m.read("file")
+    m.run(m.fs.destroy())
+    assert repaired(m, journal | {lost: fmt.ZERO_BLOCK}).get("/file") == content

@@ -11,6 +11,7 @@ from corral.gfs.disk import format as fmt
 from corral.gfs.disk.format import DINODE_STATE, FREE, STATE_NAMES, UNLINKED, USED, BlockDamaged
 from corral.gfs.disk.rgrp import Rgrp, count_state
 from corral.gfs.locking.glock import RGRP, Glock
+from corral.gfs.tools.fsck.blocks import generation_of, kind_of
 from corral.gfs.tools.fsck.claims import Range, ranges_in, select, spread
 from corral.gfs.tools.fsck.names import DIRECTORY
 from corral.gfs.tools.fsck.survey import Survey
@@ -61,6 +62,7 @@ class Groups:
 
     async def load(self) -> None:
         survey, entries = self._survey, self._entries
+        pending = dict(survey.blocks.pending)
         for first in range(0, len(entries), STEP):
             survey.progress("resource groups", first, len(entries))
             step = range(first, min(first + STEP, len(entries)))
@@ -69,6 +71,19 @@ class Groups:
                 await self._load(index, bytes(header))
         summaries = self._recorded.values()
         self.recorded = Totals(sum(each.free for each in summaries), sum(each.dinodes for each in summaries))
+        await self._drop_removed(pending)
+
+    async def _drop_removed(self, pending: dict[int, bytes]) -> None:
+        """Discards the pending images of removed dinodes, which would take their blocks from later files. The evidence
+        is a bitmap that is newer than the damaged journal, or one that the totals confirm and that shows a new use."""
+        for number, image in sorted(pending.items()):
+            if kind_of(image) != fmt.DINODE or not self._survey.claims.covers(number):
+                continue
+            index, state = self._survey.claims.index_of(number), await self.state(number)
+            header = pending.get(self._entries[index][0])
+            is_newer = header is not None and generation_of(header) < self._generations.get(index, 0)
+            if (is_newer and state in (FREE, USED)) or (state == USED and self.recorded == self.counted):
+                del self._survey.blocks.pending[number]
 
     async def _load(self, index: int, header: bytes) -> None:
         survey = self._survey
