@@ -173,3 +173,19 @@ def test_the_image_of_a_removed_dinode_takes_nothing_from_the_file_in_its_block(
     content = m.read("file")
     m.run(m.fs.destroy())
     assert repaired(m, journal | {lost: fmt.ZERO_BLOCK}).get("/file") == content
+
+
+def test_a_journal_that_a_repair_has_replaced_is_not_replayed_again() -> None:
+    m = Mounted(4096)
+    slot = m.run(m.fs.add_journals(1)) - 1
+    m.run(m.fs.destroy())
+    m.mount(slot)
+    forget(m)
+    crashed, lost = saved(m, *range(4096)), {m.volume.system[b"journal%d" % slot][1]: fmt.ZERO_BLOCK}
+    m.run(m.fs.destroy())
+    assert repaired(m, crashed | lost) == {"/log": b"99"}
+    m.mount()
+    m.mv("log", "later")
+    m.write("later", b"new")
+    m.run(m.fs.destroy())
+    assert repaired(m, lost | {each.number: fmt.ZERO_BLOCK for each in m.volume.rgrps}) == {"/later": b"new"}

@@ -56,6 +56,7 @@ class Journals:
         self.rings: Final[dict[int, Ring]] = {}
         self.replayed: Final[list[int]] = []
         self.unclean = 0
+        self.longest = 0  # blocks. A ring from a search does not count, because it ends with its last commit.
         self.closings: Final[dict[int, bytes]] = {}
         self.damaged: Final[set[int]] = set()
         self.pending: Final[dict[int, bytes]] = {}
@@ -67,6 +68,7 @@ class Journals:
     async def replay(self, survey: Survey, system: System, found: dict[int, Ring]) -> None:
         """Replays the sound journals into the overlay of `survey`. `found` has the rings from a search."""
         self.rings.update(found | system.guessed | system.rings)
+        self.longest = max((ring.blocks for slot, ring in self.rings.items() if slot not in found), default=0)
         slots = sorted({*range(self._superblock.journals), *self.rings})  # A mount counts all that have names.
         for done, slot in enumerate(slots):
             survey.progress("journals", done, len(slots))

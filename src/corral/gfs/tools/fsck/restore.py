@@ -96,8 +96,7 @@ class Restoration:
         after this call."""
         survey, system, space = self._survey, self._system, self._space
         superblock = survey.superblock
-        lengths = [ring.blocks for ring in journals.rings.values()]
-        usual = max(lengths, default=mkfs.default_journal(superblock.blocks, superblock.journals))
+        usual = journals.longest or mkfs.default_journal(superblock.blocks, superblock.journals)
         for slot in range(superblock.journals):
             ranges = ranges_of(system.rings[slot]) if slot in system.rings else []
             if slot not in system.rings or slot in space.changed - space.shortened:
