@@ -36,7 +36,7 @@ def repaired(m: Mounted, damage: dict[int, bytes]) -> dict[str, bytes | None]:
 
 def test_a_header_before_a_gap_in_the_journal_puts_its_group_in_doubt() -> None:
     m = Mounted(4096)
-    old, earlier = saved(m, *(each.number for each in m.volume.rgrps)), log_headers(m)
+    old, earlier = saved(m, m.volume.root, *(each.number for each in m.volume.rgrps)), log_headers(m)
     m.write("file", CONTENT)
     m.sync()
     gap = dict.fromkeys(log_headers(m) - earlier, fmt.ZERO_BLOCK)
@@ -97,6 +97,7 @@ def test_a_newer_header_shows_that_a_journal_has_lost_its_end() -> None:
 
 def test_a_name_in_a_found_directory_contradicts_a_bitmap_if_the_totals_are_lost() -> None:
     m = Mounted(4096)
+    root = saved(m, m.volume.root)
     m.mkdir("d")
     m.remount()
     old, directory = saved(m, *(each.number for each in m.volume.rgrps)), number_of(m, "d")
@@ -104,7 +105,7 @@ def test_a_name_in_a_found_directory_contradicts_a_bitmap_if_the_totals_are_lost
     m.run(m.fs.destroy())
     for number in (m.volume.root, m.volume.system[b"statfs"][1], *old):
         m.ruin(number)
-    assert repaired(m, old).get(f"/lost+found/#{directory}/file") == b"small"
+    assert repaired(m, old | root).get(f"/lost+found/#{directory}/file") == b"small"
 
 
 @pytest.mark.parametrize("commits", [1, 45, 70])
