@@ -56,6 +56,7 @@ def test_random_damage(seed: int) -> None:
         pytest.param(600291009, id="the write of an index node is lost"),
         pytest.param(600084002, id="a file of an earlier filesystem has the place and the number of a directory"),
         pytest.param(500257008, id="an inode has the highest epoch of quotas"),
+        pytest.param(114679477009, id="only the rindex shows the size before a grow"),
         pytest.param(284187523239, id="a few found commits are all that is left of the journals"),
     ],
 )

@@ -98,11 +98,14 @@ class Remains:
         self._groups: Final[dict[Entry, tuple[int, int]]] = {}  # This has the index and the fsid of each.
         self._logs: Final[dict[bytes, dict[int, int]]] = {}  # This has the newest time of each slot, by the uuid.
         self._tops: Final[dict[int, dict[str, Any]]] = {}  # These are system files and roots, with their fsid.
+        self._rindex: Final[set[bytes]] = set()  # These are the contents of its blocks.
 
     def add(self, number: int, kind: int, block: bytes) -> None:
         if kind == fmt.RGRP:
             head = fmt.RGRP_HEAD.read(block, HEADER_SIZE)
             self._groups[number, head["data0"], head["blocks"]] = head["index"], fmt.fsid_of(block)
+        elif kind == fmt.RINDEX:
+            self._rindex.add(block[HEADER_SIZE:])
         elif kind == fmt.LOG_HEADER:
             head = fmt.LOG_HEAD.read(block, HEADER_SIZE)
             slots = self._logs.setdefault(head["uuid"], {})
@@ -195,7 +198,13 @@ class Remains:
             for total in (made, device_blocks, end)
             if max(SUPERBLOCK_AT + stride, 4 * mkfs.RGRP_MIN - 1) < made <= total <= device_blocks
         ] or [_geometry(device_blocks, device_blocks, bitmaps, size)]
-        return max(options, key=lambda each: sum(entry in self._groups for entry in groups_in(each)))
+        return max(options, key=self._support)
+
+    def _support(self, option: Superblock) -> tuple[int, bool]:
+        """Returns the number of its headers that are found, and whether the rindex ends with its last group of mkfs."""
+        made = mkfs.groups_of(option)
+        last = mkfs.rindex_block(made, max(0, len(made) - 1) // fmt.RINDEX_MAX)
+        return sum(entry in self._groups for entry in groups_in(option)), bytes(last[HEADER_SIZE:]) in self._rindex
 
 
 def _geometry(made: int, total: int, bitmaps: int, size: int) -> Superblock:
