@@ -160,7 +160,8 @@ def test_a_header_in_a_damaged_old_commit_shows_that_the_bitmap_is_outdated() ->
     assert repaired(m, old | dict.fromkeys(lost, fmt.ZERO_BLOCK)).get("/file") == CONTENT
 
 
-def test_the_image_of_a_removed_dinode_takes_nothing_from_the_file_in_its_block() -> None:
+@pytest.mark.parametrize("has_bitmap", [True, False])
+def test_the_image_of_a_removed_dinode_takes_nothing_from_the_file_in_its_block(has_bitmap: bool) -> None:
     m = Mounted(4096)
     m.mkdir("d")
     m.sync()
@@ -173,6 +174,8 @@ def test_the_image_of_a_removed_dinode_takes_nothing_from_the_file_in_its_block(
     fill(m, "file")
     content = m.read("file")
     m.run(m.fs.destroy())
+    if not has_bitmap:
+        journal[m.volume.rgrp_of(lost).number] = fmt.ZERO_BLOCK
     assert repaired(m, journal | {lost: fmt.ZERO_BLOCK}).get("/file") == content
 
 

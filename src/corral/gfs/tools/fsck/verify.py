@@ -18,7 +18,7 @@ from corral.gfs.tools.fsck.adopt import Adoption, enter_unlinked
 from corral.gfs.tools.fsck.blocks import Blocks
 from corral.gfs.tools.fsck.claims import Range
 from corral.gfs.tools.fsck.evidence.history import History
-from corral.gfs.tools.fsck.evidence.lostcommits import doubt_freed
+from corral.gfs.tools.fsck.evidence.lostcommits import doubt_freed, removed_dinodes
 from corral.gfs.tools.fsck.evidence.lostwrites import LostWrites, give_up_images
 from corral.gfs.tools.fsck.evidence.rings import search_rings
 from corral.gfs.tools.fsck.findings import Findings, Progress, Report, Scratch
@@ -182,9 +182,15 @@ class Repair:
         return _Walked(survey, system, groups, walk, settlement)
 
     async def _first_walk(self, journals: Journals, history: History) -> _Walked:
-        """Walks the filesystem, and does so again if the journals have writes that the disk has lost."""
+        """Walks the filesystem, and does so again if the journals have removed dinodes, or writes that the disk has
+        lost."""
         count = self.findings.count
         walked = await self._walk(journals, history, "", is_first=True)
+        if removed := await removed_dinodes(walked.survey, walked.groups):
+            for number in removed:
+                del journals.pending[number]
+            self._begin_again(journals, count)
+            walked = await self._walk(journals, history, "", is_first=True)
         lost = LostWrites(
             walked.survey, walked.groups, history, self._survey(self.replayed, dict(journals.pending), "")
         )

@@ -1,4 +1,4 @@
-"""Doubts the files whose blocks a lost commit has freed (GFS-144).
+"""Finds the files whose blocks a lost commit has freed (GFS-144).
 
 If the commits of a damaged journal have never reached their places, the old trees and the old bitmaps agree, although
 the data of other files lies in their blocks. The images that are left of these commits are the only evidence. They are
@@ -14,6 +14,7 @@ from corral.gfs.tools.fsck.blocks import changed_at, formal_of, generation_of
 from corral.gfs.tools.fsck.claims import Range, divide, merged, overlaps
 from corral.gfs.tools.fsck.conflicts import claimants
 from corral.gfs.tools.fsck.evidence.history import History
+from corral.gfs.tools.fsck.groups import Groups
 from corral.gfs.tools.fsck.parts import Parts, range_of
 from corral.gfs.tools.fsck.survey import NO_FAMILY, Survey
 
@@ -42,6 +43,22 @@ async def doubt_freed(survey: Survey, history: History, placed: Survey, damaged:
         async for parts, extents in claimants(survey, merged([each for _, taken in gains for each in taken])):
             later = merged([each for time_ns, taken in gains if time_ns > parts.inode.ctime_ns for each in taken])
             survey.guess(parts.inode.number, [extent for extent in extents if overlaps(*range_of(extent), later)])
+
+
+async def removed_dinodes(survey: Survey, groups: Groups) -> set[int]:
+    """Returns the dinodes that only a damaged journal has, and whose blocks a later file uses for data. Their removal
+    is lost, unless a trusted bitmap still records them."""
+    contested, times = merged(survey.claims.contested), {}
+    for number in sorted(survey.blocks.lost - survey.reserved):
+        is_contested = overlaps(number, number + 1, contested) and survey.is_entered(number)
+        if is_contested and not (groups.trusts(number) and await groups.state(number) == fmt.DINODE_STATE):
+            times[number] = (await survey.blocks.head(number))["ctime_ns"]
+    removed: set[int] = set()
+    if times:
+        async for parts, extents in claimants(survey, merged([(at, at + 1) for at in times])):
+            own = merged([*map(range_of, extents)])
+            removed.update(at for at in times if times[at] < parts.inode.ctime_ns and overlaps(at, at + 1, own))
+    return removed
 
 
 def _has_freed(old: Parts, new: Parts) -> bool:
