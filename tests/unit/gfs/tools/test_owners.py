@@ -479,7 +479,8 @@ def test_a_bitmap_that_a_repair_has_rebuilt_is_newer_than_its_old_commits() -> N
     assert not files.get("/image", b"").strip(b"A\0"), "GFS-144"
 
 
-def test_a_journal_shows_that_a_found_dinode_without_the_fsid_is_not_forged() -> None:
+@pytest.mark.parametrize("is_in_run", [True, False])
+def test_a_journal_shows_that_a_found_dinode_without_the_fsid_is_not_forged(is_in_run: bool) -> None:
     """An outdated file claims its blocks, and neither a name nor a bitmap is left of it."""
     m = Lun(journal_blocks=128)
     m.write("image", b"A" * 40 * BLOCK)
@@ -495,6 +496,8 @@ def test_a_journal_shows_that_a_found_dinode_without_the_fsid_is_not_forged() ->
     m.volume.journal.fsid = 0
     m.write("d/new", b"B" * 20 * BLOCK)
     m.sync()
+    if not is_in_run:
+        old |= dict.fromkeys(wrecks.metadata_by_kind(m.disk.content)[fmt.LOG_DESCRIPTOR], fmt.ZERO_BLOCK)
     _, files = m.repaired(old | dict.fromkeys((each.number for each in m.volume.rgrps), fmt.ZERO_BLOCK))
     assert b"B" * 20 * BLOCK in files.values(), "GFS-106"
 

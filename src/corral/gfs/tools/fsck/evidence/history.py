@@ -14,7 +14,7 @@ from corral.gfs.disk.superblock import Superblock
 from corral.gfs.journal.replay import LogHeader, read_commit, read_headers
 from corral.gfs.journal.ring import Ring
 from corral.gfs.tools.fsck.blocks import formal_of, generation_of, kind_of, number_of, owner_of, seems_former, stamp_of
-from corral.gfs.tools.fsck.claims import merged, overlaps
+from corral.gfs.tools.fsck.claims import Range, merged, overlaps
 from corral.gfs.tools.fsck.findings import Progress
 from corral.gfs.tools.fsck.replay import Journals, sound_blocks
 
@@ -50,6 +50,7 @@ class History:
         self._images: Final[dict[tuple[int, int], list[Image]]] = {}
         self.groups_logged: Final[dict[int, int]] = {}  # This has the highest generation of each header of a group.
         self.groups_committed: Final[dict[int, int]] = {}  # This leaves out the images that may be of a torn commit.
+        self._written: Final[dict[int, list[Range]]] = {}  # Commits have reached these blocks of each journal.
         self._since: Final[dict[int, int]] = {}  # Each journal has all its commits from this time on.
 
     async def load(self, progress: Progress, *, only_runs: bool = False) -> None:
@@ -62,6 +63,8 @@ class History:
             progress("old commits", done, len(rings))
             headers = await read_headers(self._device, ring, slot, self._superblock.uuid)
             start, length = await self._read_run(slot, ring, [] if slot in self._journals.damaged else headers)
+            reach = max((header.position + header.length for header in headers), default=0)
+            self._written[slot] = merged([(first, first + count) for first, count in ring.runs(0, reach)])
             if only_runs:
                 continue
             # A commit with a successor was whole once, even if it is damaged now.
@@ -128,9 +131,10 @@ class History:
         return newest.is_committed and newest.wall_ns >= max(others, default=0)
 
     def knows(self, dinode: bytes) -> bool:
-        """Returns whether a run has a version of this dinode, which is therefore not forged by a guest."""
-        images = self.images(fmt.DINODE, number_of(dinode))
-        return any(image.is_committed and (image.formal, image.btime_ns) == stamp_of(dinode) for image in images)
+        """Returns whether a commit has a version of this dinode, which is therefore not forged by a guest. The part of
+        an added journal that was never written does not count, because it may have the data of a removed image."""
+        images = [each for each in self.images(fmt.DINODE, number_of(dinode)) if each.formal == formal_of(dinode)]
+        return any(overlaps(each.address, each.address + 1, self._written[each.slot]) for each in images)
 
     def complete_since(self, dinode: bytes) -> int:
         """Returns the earliest generation of a dinode from which on the journals have all commits of its file."""
