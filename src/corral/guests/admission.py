@@ -95,6 +95,6 @@ class Admission:
         in_use = service.records.disks_beside(given.uuid)
         if reason := await service.store.doubt(files, in_use):
             return reason
-        mountpoints = [each.path for each in service.local.mounts.values()]
+        places = {each.path: datastore for datastore, each in service.local.mounts.items()}
         may_be_behind = guest.recorded_at and guest.home not in (0, service.me.node)
-        return await service.store.late_overlay(guest, mountpoints, in_use) if may_be_behind else ""
+        return await service.store.late_overlay(guest, places, in_use) if may_be_behind else ""

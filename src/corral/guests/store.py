@@ -29,7 +29,7 @@ UUID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 RECORD_MAX: Final = 1 << 20
 RESERVE: Final = 4 << 20  # A file of this size is removed to make room for records on a full datastore.
 REREAD_S: Final = 120  # An edit in place leaves the directory alone, and is found after this time.
-SEARCH_S: Final = 1  # A start waits so long for the search for overlays, because any datastore may hang.
+SEARCH_S: Final = 1  # A start waits so long for a search of the datastores that it does not need, which may hang.
 
 _in_thread: Final = Threads(1)
 # The images may be on other datastores, which can hang while that of the records works.
@@ -175,14 +175,14 @@ class Store:
     async def is_successor(self, new: Definition, guest: Guest, places: Mapping[str, str]) -> bool:
         return await self._for_images[images.likely_datastores(new, places)](images.is_successor)(new, guest)
 
-    async def late_overlay(self, guest: Guest, mountpoints: Sequence[str], in_use: Collection[str]) -> str:
+    async def late_overlay(self, guest: Guest, places: Mapping[str, str], in_use: Collection[str]) -> str:
         async def search(mountpoint: str) -> str:
             with suppress(TimeoutError):
-                async with asyncio.timeout(SEARCH_S):
+                async with asyncio.timeout(None if places[mountpoint] in guest.definition.datastores else SEARCH_S):
                     return await self._for_searches[mountpoint](images.late_overlay)(guest, mountpoint, in_use)
             return ""
 
-        return max(await asyncio.gather(*map(search, mountpoints)), default="")
+        return max(await asyncio.gather(*map(search, places)), default="")
 
     @_for_times
     def refreshed(self, definitions: Sequence[Definition]) -> list[Definition]:

@@ -166,7 +166,7 @@ def test_a_late_overlay_is_found_in_any_directory(tmp_path, monkeypatch):
     """GUEST-4"""
 
     def search(guest, *in_use):
-        return asyncio.run(Store().late_overlay(guest, [str(tmp_path / "gone"), str(tmp_path)], in_use))
+        return asyncio.run(Store().late_overlay(guest, {str(tmp_path / "gone"): "gone", str(tmp_path): "data"}, in_use))
 
     (tmp_path / "a/b").mkdir(parents=True)
     qcow2(tmp_path / "a/b/merged", base := qcow2(tmp_path / "web"))
@@ -175,6 +175,7 @@ def test_a_late_overlay_is_found_in_any_directory(tmp_path, monkeypatch):
     (tmp_path / "a/b/loop").symlink_to(tmp_path)
     assert search(guest) == ""
     overlay = str(qcow2(tmp_path / "a/b/snapshot", "../../web"))
+    monkeypatch.setattr("corral.guests.store.SEARCH_S", 0)  # The search of its own datastore is never cut short.
     assert overlay in search(guest)
     backup = definition.to_record(guest.definition, Copy(guest.definition, guest.definition, backups=(overlay,)))
     assert search(guest, f"{tmp_path}/a/b/loop/a/b/snapshot") == search(replace(guest, definition=backup)) == ""
