@@ -9,6 +9,7 @@ import logging
 import mmap
 import os
 import threading
+import weakref
 from collections.abc import Callable
 from pathlib import Path
 from random import Random
@@ -617,3 +618,11 @@ def test_a_cancelled_transfer_keeps_its_buffer_from_the_pool(
         assert len(pool.spares) == 1
 
     with_disk(tmp_path, body)
+
+
+def test_a_loan_does_not_keep_a_dropped_filesystem_alive():
+    world = World()
+    world.cached = BufferPool(world).take()
+    watched, world = weakref.ref(world), None
+    gc.collect()
+    assert watched() is None

@@ -47,7 +47,8 @@ class BufferPool:
         except OSError:  # The caller may have allocated blocks, which must get their content (GFS-6).
             return memoryview(bytearray(BUFFER))
         loan = _Loan.from_buffer(memory)
-        weakref.finalize(loan, self._returned, memory).atexit = False
+        # A strong reference would lead through the world back to the loan, and no filesystem would ever be freed.
+        weakref.finalize(loan, BufferPool._returned, weakref.ref(self), memory).atexit = False
         return memoryview(loan).cast("B")
 
     def release(self) -> None:
@@ -55,10 +56,11 @@ class BufferPool:
         self._is_keeping = False
         self.spares.clear()
 
-    def _returned(self, memory: mmap.mmap) -> None:
+    @staticmethod
+    def _returned(lender: "weakref.ref[BufferPool]", memory: mmap.mmap) -> None:
         """Runs in the thread that has dropped the last view."""
-        if self._is_keeping:
-            self.spares.append(memory)
+        if (pool := lender()) is not None and pool._is_keeping:
+            pool.spares.append(memory)
 
 
 async def read_into(disk: Disk, offset: int, buffers: Sequence[memoryview]) -> None:
