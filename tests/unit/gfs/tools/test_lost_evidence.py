@@ -3,9 +3,10 @@
 import pytest
 
 from corral.api.gfs import FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE
+from corral.gfs.disk import extent
 from corral.gfs.disk import format as fmt
 from tests.support.gfs.aged import contents, fallocate, fill, owned
-from tests.support.gfs.mounted import Mounted
+from tests.support.gfs.mounted import ME, Mounted
 from tests.support.gfs.world import BLOCK
 from tests.support.gfs.wrecks import metadata_by_kind
 
@@ -193,3 +194,16 @@ def test_a_journal_that_a_repair_has_replaced_is_not_replayed_again() -> None:
     m.write("later", b"new")
     m.run(m.fs.destroy())
     assert repaired(m, lost | {each.number: fmt.ZERO_BLOCK for each in m.volume.rgrps}) == {"/later": b"new"}
+
+
+def test_lost_attributes_do_not_count_as_a_missing_part_of_a_high_tree(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(extent, "ROOT_ITEMS", 3)
+    monkeypatch.setattr(extent, "NODE_ITEMS", 4)
+    m = Mounted(4096)
+    journal = torn_journal(m)
+    for block in range(0, 60, 2):
+        m.write("file", b"x", block * BLOCK)
+    m.run(m.fs.setxattr(m.ino("file"), b"user.note", bytes(6000), 0, ME))
+    content, lost = m.read("file"), m.volume.inodes.by_number[number_of(m, "file")].xattr
+    m.run(m.fs.destroy())
+    assert repaired(m, journal | {lost: fmt.ZERO_BLOCK}).get("/file") == content
