@@ -424,7 +424,7 @@ static void stop_server(struct server *server, int is_final)
         lock(server);
     }
     server->error = 0; /* Python gets it again when it reads the connection itself. */
-    if (is_final || !server->on_disk)
+    if (is_final || (!server->on_disk && TAILQ_EMPTY(&server->ended)))
         end_threads(server);
     if (is_final && server->ring) {
         syscall(SYS_io_destroy, server->ring); /* This waits for the transfers under way. */
@@ -476,6 +476,7 @@ static void prepare_server(struct server *server)
     TAILQ_INIT(&server->small);
     TAILQ_INIT(&server->queued);
     TAILQ_INIT(&server->ready);
+    TAILQ_INIT(&server->ended);
     TAILQ_INIT(&server->results);
     TAILQ_INIT(&server->turns);
     TAILQ_INIT(&server->used_files);

@@ -5,8 +5,8 @@
  * call or a wait. A request has one slot from its arrival to its reply, and moves through these lists:
  *
  *   free -> queued -> Python
- *   free -> [waiting] -> ready -> the disk -> its reply
- *                                          -> results -> Python
+ *   free -> [waiting] -> ready -> the disk -> ended -> its reply
+ *                                                   -> results -> Python
  */
 #include <pthread.h>
 #include <sched.h>
@@ -96,6 +96,8 @@ struct worker {
     struct server *server;
     pthread_t thread;
     int64_t active_at, polls_until, rests_until;
+    int64_t waited[2]; /* These are the last waits for a request, and for the disk. */
+    int awaits_disk;
 };
 
 struct server {
@@ -107,7 +109,7 @@ struct server {
 
     struct slot *slots;
     size_t count, room, large_count, used, payload, queued_bytes, used_peak, payload_peak, on_disk, bytes, flushing;
-    struct slots large, small, queued, ready, results;
+    struct slots large, small, queued, ready, ended, results;
     void *stamp;
     struct rows *rows; /* The ledger has these for each slot, and for the request that Python has given back last. */
 
@@ -186,6 +188,11 @@ static struct request *request_in(const struct slot *slot)
     return (struct request *)slot->data - 1;
 }
 
+static size_t large_bytes(const struct slot *slot)
+{
+    return slot->size > SMALL ? slot->size : 0;
+}
+
 static struct slot *pop(struct slots *list)
 {
     struct slot *slot = TAILQ_FIRST(list);
@@ -200,6 +207,26 @@ static void put_free(struct server *server, struct slot *slot)
     struct slots *list = slot->is_large ? &server->large : &server->small;
 
     TAILQ_INSERT_HEAD(list, slot, in_list);
+}
+
+/* Moves a large read to a free slot of this kind, and returns its slot. It needs no memory while it waits. So a few
+ * large slots serve any number of such reads, and no pages are allocated for them. */
+static struct slot *move_read(struct server *server, struct slot *slot, int is_large)
+{
+    int moves = slot->opcode == READ && large_bytes(slot) && slot->is_large != is_large;
+    struct slot *other = moves ? pop(is_large ? &server->large : &server->small) : NULL;
+    if (!other)
+        return slot;
+
+    char *data = other->data;
+    *other = *slot;
+    other->data = data;
+    other->is_large = is_large;
+    *request_in(other) = *request_in(slot);
+    server->rows[other - server->slots] = server->rows[slot - server->slots];
+    server->rows[slot - server->slots] = (struct rows){0};
+    put_free(server, slot);
+    return other;
 }
 
 /* This is `release_pages` of real/proc/resident.py. */
@@ -330,7 +357,7 @@ static void begin_transfer(struct server *server, struct file *file, struct slot
     slot->file = file;
     file->weight += MAX(slot->size, SMALL);
     server->on_disk++;
-    server->bytes += slot->size > SMALL ? slot->size : 0;
+    server->bytes += large_bytes(slot);
     server->flushing += slot->opcode == FSYNC;
     TAILQ_INSERT_TAIL(&file->under_way, slot, in_file);
     TAILQ_INSERT_TAIL(&server->ready, slot, in_list);
@@ -351,8 +378,9 @@ static void admit(struct server *server, struct file *file, struct slot *slot, i
     if (place < 0) {
         queue_for_python(server, slot);
     } else if (has_room(server, file, slot)) {
-        begin_transfer(server, file, slot, place);
+        begin_transfer(server, file, move_read(server, slot, 1), place);
     } else {
+        slot = move_read(server, slot, 0);
         if (TAILQ_EMPTY(&file->waiting))
             TAILQ_INSERT_TAIL(&server->turns, file, in_turns);
         TAILQ_INSERT_TAIL(&file->waiting, slot, in_list);
@@ -455,7 +483,7 @@ static void end_transfer(struct server *server, struct slot *slot, int64_t resul
 {
     slot->result = result;
     server->on_disk--;
-    server->bytes -= slot->size > SMALL ? slot->size : 0;
+    server->bytes -= large_bytes(slot);
     server->flushing -= slot->opcode == FSYNC;
     if (result < 0 && result != -EAGAIN) { /* The disk may have lost its cache, so Python decides about all replies. */
         server->has_failure = 1;
@@ -537,10 +565,10 @@ static void count_success(struct server *server, struct slot *slot, int64_t now)
     file->is_used = 1;
 }
 
-/* Answers the transfers that have ended, and returns whether it has answered any. */
+/* Answers the small transfers that have ended, and a batch of the large ones. Returns whether it has answered any. */
 static int collect(struct server *server)
 {
-    struct slots ended = TAILQ_HEAD_INITIALIZER(ended), succeeded = TAILQ_HEAD_INITIALIZER(succeeded);
+    struct slots succeeded = TAILQ_HEAD_INITIALIZER(succeeded);
     struct ring *ring = server->ring;
     struct slot *slot;
     unsigned head = ring->head, tail = __atomic_load_n(&ring->tail, __ATOMIC_ACQUIRE);
@@ -548,12 +576,16 @@ static int collect(struct server *server)
     for (; head != tail; head = (head + 1) % ring->count) { /* An error also voids an earlier flush of this batch. */
         slot = &server->slots[ring->events[head].data];
         end_transfer(server, slot, ring->events[head].res);
-        TAILQ_INSERT_TAIL(&ended, slot, in_list);
+        if (slot->size <= SMALL)
+            TAILQ_INSERT_HEAD(&server->ended, slot, in_list);
+        else
+            TAILQ_INSERT_TAIL(&server->ended, slot, in_list);
     }
     __atomic_store_n(&ring->head, head, __ATOMIC_RELEASE);
 
     int64_t now = now_ns();
-    while ((slot = pop(&ended))) {
+    for (size_t bytes = 0; bytes < BATCH_BYTES && (slot = pop(&server->ended));) {
+        bytes += large_bytes(slot);
         if (slot->file && slot->result == slot->size && may_reply(server, slot, now)) {
             count_success(server, slot, now);
             leave_file(slot);
@@ -608,8 +640,12 @@ static void work(struct server *server, struct worker *worker)
 
     is_active |= collect(server);
     int64_t now = server->turned_at = now_ns();
-    if (is_active) { /* Single requests never begin the polling. */
-        worker->polls_until = now - worker->active_at < 2 * POLL_NS ? now + POLL_NS : 0;
+    if (is_active) { /* It polls only if the last such wait was short, and if the disk could otherwise become idle. */
+        worker->waited[worker->awaits_disk] = now - worker->active_at;
+        worker->awaits_disk = server->on_disk > 0;
+        int64_t short_ns = worker->awaits_disk ? POLL_NS / 2 : POLL_NS;
+        int polls = worker->waited[worker->awaits_disk] < short_ns && server->on_disk < BATCH_MAX;
+        worker->polls_until = polls ? now + POLL_NS : 0;
         worker->active_at = now;
     }
     int index = worker - server->workers;
@@ -617,7 +653,7 @@ static void work(struct server *server, struct worker *worker)
         server->working--;
         server->changed_at = now;
         eventfd_write(server->wake, 1);
-    } else if (!has_more && !can_submit(server) && !server->is_ending) {
+    } else if (!has_more && !can_submit(server) && TAILQ_EMPTY(&server->ended) && !server->is_ending) {
         wait_for_work(server, worker, now);
     }
 }
