@@ -78,6 +78,15 @@ def test_rates_are_those_between_the_samples(activity: Activity) -> None:
     assert "/data/orders.db (contents)" in found, "a lock that the filesystem takes for itself"
 
 
+@pytest.mark.parametrize(("reads", "threaded", "cell"), [(300, 160, "75%"), (100, 10, ""), (300, None, "")])
+def test_the_share_of_the_direct_threads_is_that_between_the_samples(reads, threaded, cell) -> None:
+    (place, counted), before, after = file(1, 9, 100, "/disk.raw"), sample(0), sample(2)
+    before.files[place] = replace(counted, reads=100, threaded=threaded and 10)
+    after.files[place] = replace(counted, counted_ns=4 * SECOND, reads=reads, threaded=threaded)
+    (row,) = compare(before, after).files
+    assert TABLES["images"].columns[-1].show(row) == cell
+
+
 def test_a_restarted_participant_counts_from_zero() -> None:
     before = sample(0, use(b"x", 1000, 500))
     (lock,) = compare(before, sample(2, use(b"x", 6, 1.5))).locks
