@@ -132,6 +132,29 @@ def test_an_added_journal_is_replayed_without_its_extents(lost: str, commits: in
     assert [index for index in range(commits) if files.get(f"/file{index}") != CONTENT[:5000]] == []
 
 
+def test_the_search_for_a_journal_takes_no_image_from_the_data_between_its_blocks() -> None:
+    m = Mounted(4096)
+    m.write("file", b"right")
+    fill(m, "ballast")
+    m.remount()
+    number = number_of(m, "file")
+    forged = fmt.seal(bytearray(saved(m, number)[number].replace(b"right", b"wrong")), fmt.DINODE, number, 99)
+    m.write("ballast", forged * 1400)
+    for index in range(700):
+        fallocate(m, "ballast", 2 * index, 1, FALLOC_PUNCH_HOLE | FALLOC_KEEP_SIZE)
+    m.remount()
+    slot = m.run(m.fs.add_journals(1)) - 1
+    m.run(m.fs.destroy())
+    m.mount(slot)
+    for index in range(3):
+        m.touch(f"later{index}")
+        m.sync()
+    crashed = saved(m, *range(4096))
+    lost = [m.volume.system[b"journal%d" % slot][1], *metadata_by_kind(m.disk.content)[fmt.LOG_DESCRIPTOR]]
+    m.run(m.fs.destroy())
+    assert repaired(m, crashed | dict.fromkeys(lost, fmt.ZERO_BLOCK))["/file"] == b"right"
+
+
 def forget(m: Mounted) -> None:
     """Overwrites the old commits in the journal."""
     for index in range(100):

@@ -75,11 +75,12 @@ class _Pieces:
             for position, address in enumerate(await self._commit(header, self.headers[slot][header]), header.position):
                 known[position % length] = address
         # The other positions get the first blocks of the device, which contain no metadata.
-        addresses = (known.get(position, position % fmt.IDENTITY_AT) for position in range(length))
+        addresses = (known.get(position) or position % fmt.IDENTITY_AT for position in range(length))
         return ring_over([(address, address + 1) for address in addresses])
 
     async def _commit(self, header: LogHeader, address: int) -> list[int]:
-        """Returns the addresses of a commit. Each block follows the one before it, unless it is found elsewhere."""
+        """Returns the addresses of a commit. Each block follows the one before it, unless it is found elsewhere. A
+        block that neither a list nor its fsid confirms may be the data of a guest, and gets the address 0."""
         blocks, addresses = self._survey.blocks, [address]
         kinds = [fmt.LOG_DESCRIPTOR] * header.descriptors + [fmt.LOG_REVOKES] * header.revoke_blocks
         keys: list[_Key] = [(kind, header.sequence) for kind in kinds]
@@ -87,8 +88,10 @@ class _Pieces:
             address = min(address + 1, blocks.end - 1)
             if index < len(keys) and self._keys.get(address) != keys[index]:
                 address = self._places.get(keys[index], address)
-            addresses.append(address)
-            if index < header.descriptors and self._keys.get(address) == keys[index]:
+            is_listed = index < len(keys) and self._keys.get(address) == keys[index]
+            is_ours = is_listed or (address in self._keys and fmt.fsid_of(await blocks.device.read(address)))
+            addresses.append(address if is_ours else 0)
+            if index < header.descriptors and is_listed:
                 block = await blocks.device.read(address)
                 keys += [
                     fmt.LOG_TAG.unpack_from(block, at)[:2] for at in range(fmt.LOG_AT, fmt.BLOCK, fmt.LOG_TAG.size)
