@@ -87,6 +87,7 @@ class Wreck:
         self.old, self.rng = old, rng
         self.image = bytearray(old.image)
         self.damaged: dict[int, str] = {}
+        self.flipped: dict[int, bytes] = {}  # This has each block as it was before its last flipped bit.
         self.bad: set[int] = set()
         self.choice: int | None = None
         self.blocks = metadata_by_kind(old.image)
@@ -104,6 +105,7 @@ class Wreck:
                 self.damage("zeros", each)
             return
         if kind == "bit":
+            self.flipped[number] = bytes(block)
             block[rng.randrange(rng.choice([32, 256, BLOCK]))] ^= 1 << rng.randrange(8)
         elif kind == "misplaced":
             block = self.old.image[self.target() * BLOCK :][:BLOCK]
@@ -128,15 +130,20 @@ class Wreck:
         if rng.random() < 0.25:
             self.damage(rng.choice(["lost write", "zeros"]), max(at for at in self.blocks[fmt.RGRP] if at < number))
 
+    def _unflipped(self, number: int) -> bytes:
+        block = _block(self.image, number)
+        before = self.flipped.get(number, block)
+        return before if _is_near(block, before) else block
+
     def is_outdated(self, number: int) -> bool:
-        """Returns whether a damaged block looks sound."""
-        block = self.image[number * BLOCK : (number + 1) * BLOCK]
+        """Returns whether a damaged block looks sound, at least after the correction of one bit."""
+        block = self._unflipped(number)
         return self.damaged.get(number) in OUTDATED and fmt.belongs(block, number, fmt.fsid_of(block))
 
     def is_twin(self, number: int) -> bool:
         """Returns whether a dinode of a former filesystem without an fsid has replaced one with its formal number. Its
         times prove nothing, because they come from the clocks of the nodes."""
-        block, real = _block(self.image, number), _block(self.old.image, number)
+        block, real = self._unflipped(number), _block(self.old.image, number)
         is_former = self.is_outdated(number) and block == _block(self.old.earlier[0], number)
         return is_former and block[:8] == real[:8] and block[32:40] == real[32:40] and not fmt.fsid_of(block)
 
@@ -161,6 +168,24 @@ class Wreck:
             if file and file.family and any(each.family == file.family for each in owners):
                 return False
         return not self.has_outdated_counts()
+
+    def may_be_forged(self, number: int, paths: list[str], lost: set[int]) -> bool:
+        """Returns whether a guest could have written an intact dinode and all that is left of its names: no fsid, no
+        bitmap and no journal shows it."""
+        block, model = _block(self.old.image, number), self.old.model
+        header = max(at for at in self.blocks[fmt.RGRP] if at < number)
+        bitmaps = range(header, fmt.RGRP_HEAD.read(self.old.image, header * BLOCK + fmt.HEADER_SIZE)["data0"])
+        images = (_block(self.image, at) for at in self.old.journals - self.damaged.keys())
+        is_logged = any(all(each[at : at + 8] == block[at : at + 8] for at in (0, 16, 32)) for each in images)
+        if fmt.fsid_of(block) or lost.isdisjoint(bitmaps) or is_logged or paths == [""]:
+            return False
+        for entry in {model.entries[path] for path in paths} - lost:
+            above, path = next((at, path) for at, (path, blocks) in model.directories.items() if entry in blocks)
+            if fmt.fsid_of(_block(self.old.image, entry)) or not (
+                above in lost or self.may_be_forged(above, [path], lost)
+            ):
+                return False
+        return True
 
     def is_in_one_commit(self, numbers: set[int]) -> bool:
         """Returns whether the journals are undamaged, and one commit in them has the last versions of these blocks."""
@@ -240,6 +265,14 @@ def _check_dump(wreck: Wreck, m: Mounted, preview: fsck.Report) -> None:
         assert found[0] == found[1], f"GFS-105 {set(found[0]) ^ set(found[1])}"
 
 
+def _outdated_claims(wreck: Wreck) -> set[int]:
+    claimed, nodes = set(), {at for at in wreck.damaged if wreck.is_outdated(at)}
+    for _ in range(fmt.HEIGHT_MAX + 1):  # An outdated block may lead to freed nodes.
+        claimed = claimed.union(*(owned(wreck.image, at) or () for at in nodes))
+        nodes = claimed.intersection(wreck.blocks.get(fmt.EXTENT_NODE, ()))
+    return claimed
+
+
 def _may_be_doubted(wreck: Wreck, number: int, file: File) -> bool:
     """Returns whether a repair cannot tell this sound file from an outdated one."""
     if file.index & wreck.damaged.keys():  # Only a search has found its leaves.
@@ -247,12 +280,8 @@ def _may_be_doubted(wreck: Wreck, number: int, file: File) -> bool:
     if len(wreck.damaged) > 1 and wreck.has_outdated_counts():
         return True
     has_leaves = file.needs - file.data != {number}  # A leaf has no time that could decide a dispute.
-    claimed, nodes = set(), {at for at in wreck.damaged if wreck.is_outdated(at)}
-    for _ in range(fmt.HEIGHT_MAX + 1):  # An outdated block may lead to freed nodes.
-        claimed = claimed.union(*(owned(wreck.image, at) or () for at in nodes))
-        nodes = claimed.intersection(wreck.blocks.get(fmt.EXTENT_NODE, ()))
     has_old_node = any(wreck.is_outdated(at) for at in wreck.blocks.get(fmt.EXTENT_NODE, ()))
-    return (has_leaves or has_old_node) and bool(file.data & claimed)
+    return (has_leaves or has_old_node) and bool(file.data & _outdated_claims(wreck))
 
 
 def judge(wreck: Wreck, found: dict[str, tuple[int, bytes | None]], report: fsck.Report) -> None:
@@ -265,10 +294,14 @@ def judge(wreck: Wreck, found: dict[str, tuple[int, bytes | None]], report: fsck
     is_outdated = not OUTDATED.isdisjoint(damaged.values())  # It may have an earlier name.
     named = {finding.path for finding in report.findings}
     doubted = {finding.block for finding in report.findings if finding.code == "doubtful"}
+    left_out = {finding.block for finding in report.findings if "a guest may have forged it" in finding.message}
     for number, file in model.files.items():
         is_right = number in paths and found[paths[number][0]][1] == file.content
         sound_paths = [path for path in file.paths if not path.startswith(tuple(broken))]
         if not file.needs & lost and not file.data & damaged.keys():
+            is_left_out = number in left_out and file.data & _outdated_claims(wreck)
+            if is_left_out and wreck.may_be_forged(number, file.paths, lost):
+                continue
             assert is_right, f"GFS-106 {file.paths} of inode {number} is {'wrong' if number in paths else 'gone'}"
             if number in doubted and _may_be_doubted(wreck, number, file):
                 continue

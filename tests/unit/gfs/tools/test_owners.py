@@ -502,6 +502,59 @@ def test_a_journal_shows_that_a_found_dinode_without_the_fsid_is_not_forged(is_i
     assert b"B" * 20 * BLOCK in files.values(), "GFS-106"
 
 
+@pytest.mark.parametrize("name", ["lost", "in a directory", "in a leaf"])
+def test_a_contested_dinode_without_the_fsid_needs_a_genuine_name(name: str) -> None:
+    m = Lun(journal_blocks=128)
+    m.write("image", b"A" * 40 * BLOCK)
+    m.mkdir("top")
+    m.mkdir("top/d")
+    for index in range(20 if name == "in a leaf" else 0):
+        m.touch(f"top/d/{index:0200}")
+    m.touch("top/d/new")
+    fill(m, "ballast")
+    m.remount()
+    damage, number = {m.number("image"): m.block(m.number("image"))}, m.number("top/d/new")
+    lost = [m.number("top" if name == "in a directory" else "top/d"), *(each.number for each in m.volume.rgrps)]
+    m.truncate("image", 0)
+    m.remount()
+    m.volume.journal.fsid = 0
+    m.write("top/d/new", b"B" * 20 * BLOCK)
+    m.forget()
+    m.forget()
+    wreck = wrecks.Wreck(finish(m, Life(m, Random(0), clones=False), [b""], None), Random(0))
+    assert wreck.may_be_forged(number, ["/top/d/new"], set(lost)) == (name == "lost")
+    m.mount()
+    report, files = m.repaired(damage | dict.fromkeys(lost, fmt.ZERO_BLOCK))
+    assert (b"B" * 20 * BLOCK in files.values()) == (name != "lost"), "GFS-106"
+    assert "/image" in named(report, "possibly old" if name == "lost" else "doubtful"), "GFS-145"
+    assert any((each.code, each.block) == ("inode", number) for each in report.findings) == (name == "lost")
+
+
+def test_the_image_of_a_removed_dinode_does_not_replace_the_leaf_of_a_found_file() -> None:
+    m = Lun(journal_blocks=128)
+    m.mkdir("d")
+    m.thin("image", b"A", 150)
+    m.write("room", b"r" * 20 * BLOCK)
+    fill(m, "ballast")
+    m.truncate("room", 0)
+    m.remount()
+    for index in range(20):
+        m.touch(f"d/removed{index}")
+    m.move_to(1)
+    removed = {m.number(f"d/removed{index}") for index in range(20)}
+    for index in range(20):
+        m.rm(f"d/removed{index}")
+    m.mv("image", "d/image")
+    m.move_to(1)
+    for index in range(150, 165):
+        m.write("d/image", b"A" * BLOCK, 2 * index * BLOCK)
+    m.forget()
+    m.forget()
+    assert m.leaf("d/image") in removed
+    content, lost = m.read("d/image"), [m.number("d"), *(each.number for each in m.volume.rgrps)]
+    assert content in m.repaired(dict.fromkeys(lost, fmt.ZERO_BLOCK))[1].values(), "GFS-106"
+
+
 def test_a_root_that_seems_older_than_its_filesystem_keeps_its_names() -> None:
     """The repair of 0.2.0 makes a new root without an fsid, and the clock of its host may be wrong."""
     m = Lun()

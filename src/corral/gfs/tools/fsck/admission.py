@@ -5,21 +5,27 @@ dinode is *vouched for* if a sound bitmap records it. Any other one is *doubtful
 has one of its blocks, because that shows that it was removed or forged.
 """
 
+from collections.abc import AsyncIterator
+from contextlib import suppress
 from typing import Any, Final, final
 
 from corral.gfs.cache.inode import S_IFDIR, S_IFMT
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.extentnode import NUMBER
 from corral.gfs.disk.format import DINODE_STATE, FREE, UNLINKED, USED, BlockDamaged
+from corral.gfs.tools.fsck.blocks import owner_of
 from corral.gfs.tools.fsck.claims import Claims, Range, divide, merged
 from corral.gfs.tools.fsck.conflicts import claimants
 from corral.gfs.tools.fsck.evidence.history import History
 from corral.gfs.tools.fsck.groups import Groups
-from corral.gfs.tools.fsck.scan import Found
+from corral.gfs.tools.fsck.names import name_at, offsets
+from corral.gfs.tools.fsck.scan import Found, names_in_leaf
 from corral.gfs.tools.fsck.survey import Survey
 
 VOUCHED: Final = DINODE_STATE
 DOUBTFUL: Final = USED
+
+_Contested = tuple[int, dict[str, Any], list[Range]]  # This is a dinode, its fields, and its blocks that others claim.
 
 
 @final
@@ -44,10 +50,21 @@ class Admission:
     def add(self, number: int, trust: int) -> None:
         self._trust.mark(number, 1, trust)
 
+    async def needs(self, number: int) -> bool:
+        """Returns whether a block has sound metadata that a file may still claim. No dinode is built there."""
+        survey = self._survey
+        for kind in (fmt.EXTENT_NODE, fmt.XATTR, fmt.LEAF, fmt.TABLE):
+            with suppress(BlockDamaged):
+                owner = owner_of(bytes(await survey.blocks.read(number, kind)))
+                if self.has(owner) or survey.is_entered(owner):
+                    parts = await survey.reader.parts(owner)
+                    return parts.is_torn or number in parts.meta
+        return False
+
     async def examine(self, found: Found) -> None:
         survey = self._survey
         removed = await self._of_removed() if found.dinodes else []
-        contested: list[tuple[int, dict[str, Any], list[Range]]] = []
+        contested: list[_Contested] = []
         for done, number in enumerate(found.dinodes):
             if not done % 4096:
                 survey.progress("found inodes", done, len(found.dinodes))
@@ -65,9 +82,10 @@ class Admission:
             taken = [(first, end) for first, end, is_removed in pieces if not is_removed]
             if trust != FREE and not taken:
                 self._admit(number, head, trust)
-            elif taken and (is_marked or self._history.knows(bytes(block))):
+            elif taken:
                 contested.append((number, head, taken))
-        await self._admit_newer(contested)
+        if contested:
+            await self._admit_genuine(await self._newer(contested), found)
 
     async def _of_removed(self) -> list[Range]:
         """Returns the claimed blocks of files that were removed while open. Such a file may be outdated, so its claim
@@ -95,11 +113,9 @@ class Admission:
         if head["mode"] & S_IFMT == S_IFDIR:
             self.parents[number] = head["parent"]
 
-    async def _admit_newer(self, contested: list[tuple[int, dict[str, Any], list[Range]]]) -> None:
-        """Admits each contested dinode that is newer than all files that claim its blocks, because these files may be
-        outdated. A guest cannot forge such a dinode, because it has the fsid or a journal knows its file."""
-        if not contested:
-            return
+    async def _newer(self, contested: list[_Contested]) -> list[_Contested]:
+        """Returns the dinodes that are newer than all files that claim their blocks. These files may be outdated."""
+        newer: list[_Contested] = []
         changed: list[tuple[int, int, int]] = []
         async for parts, extents in claimants(self._survey, merged([each for item in contested for each in item[2]])):
             changed += [(at & NUMBER, (at & NUMBER) + count, parts.inode.ctime_ns) for _, at, count in extents]
@@ -110,4 +126,41 @@ class Admission:
                 first, end, _ = changed.pop()
                 newest.mark(first, end - first, USED)
             if all(newest.is_free(first, end - first) for first, end in taken):
+                newer.append((number, head, taken))
+        return newer
+
+    async def _admit_genuine(self, newer: list[_Contested], found: Found) -> None:
+        """Admits those that no guest can have forged. Any other one could steal data, so it is only reported."""
+        survey = self._survey
+        unproven = {(head["formal"], number) for number, head, _ in newer if not await self._is_genuine(number)}
+        if unproven:
+            async for names in self._genuine_names(found):
+                unproven.difference_update(names)
+        disputed: list[Range] = []
+        for number, head, taken in newer:
+            if (head["formal"], number) in unproven:
+                message = f"inode {number} is left out: it has blocks of an older file, and a guest may have forged it"
+                survey.findings.add_unnamed("inode", number, message)
+                disputed += taken
+            else:
                 self._admit(number, head, DOUBTFUL)
+        if disputed:
+            async for parts, _ in claimants(survey, merged(disputed)):
+                message = "an inode that is left out has some of its blocks; if that is real, they have foreign data"
+                survey.findings.add("possibly old", parts.inode.number, message, parts.inode.number)
+
+    async def _is_genuine(self, number: int) -> bool:
+        block = bytes(await self._survey.blocks.read(number, fmt.DINODE))
+        return self.trust(number) == VOUCHED or bool(fmt.fsid_of(block)) or self._history.knows(block)
+
+    async def _genuine_names(self, found: Found) -> AsyncIterator[list[tuple[int, int]]]:
+        """Yields the formal numbers and the dinodes in each found directory or leaf that no guest can have forged."""
+        survey = self._survey
+        for number in self.parents:
+            with suppress(BlockDamaged):
+                row = (await survey.reader.parts(number)).names if await self._is_genuine(number) else bytearray()
+                yield [name_at(row, at)[1:3] for at in offsets(row)]
+        for owner, number in ((owner, at) for owner, leaves in found.leaves.items() for at in leaves):
+            with suppress(BlockDamaged):
+                if fmt.fsid_of(block := await survey.blocks.read(number, fmt.LEAF, owner)):
+                    yield [each[1:3] for each in names_in_leaf(bytes(block))]

@@ -10,9 +10,7 @@ from typing import Final, NamedTuple, final
 
 from corral.gfs.cache.inode import S_IFREG
 from corral.gfs.disk import format as fmt
-from corral.gfs.disk.directory import Leaf
 from corral.gfs.disk.format import BLOCK, CLUSTER, DINODE_STATE, FREE, UNLINKED, BlockDamaged
-from corral.gfs.locking.glock import INODE, Glock
 from corral.gfs.tools.fsck.admission import DOUBTFUL, VOUCHED, Admission
 from corral.gfs.tools.fsck.blocks import number_of, stamp_of
 from corral.gfs.tools.fsck.evidence.history import History
@@ -20,7 +18,7 @@ from corral.gfs.tools.fsck.extents import FoundExtents
 from corral.gfs.tools.fsck.groups import Groups
 from corral.gfs.tools.fsck.lostfound import SET_ID, disarm
 from corral.gfs.tools.fsck.names import DIRECTORY, REGULAR, Name, directory_fields
-from corral.gfs.tools.fsck.scan import Found
+from corral.gfs.tools.fsck.scan import Found, names_in_leaf
 from corral.gfs.tools.fsck.survey import NO_FAMILY, Missing, Survey
 from corral.gfs.tools.fsck.walk import Parent, Walk
 from corral.gfs.tools.mkfs import ROOT_MODE
@@ -161,7 +159,9 @@ class Adoption:
         trusted bitmap shows that the file was removed."""
         if not self._survey.is_unclaimed(number) or self._admission.has(number):
             return False
-        return not self._groups.trusts(number) or await self._groups.state(number) == DINODE_STATE
+        if self._groups.trusts(number):
+            return await self._groups.state(number) == DINODE_STATE
+        return not await self._admission.needs(number)
 
     async def _restore_directory(self, missing: Missing) -> None:
         survey, walk, entry = self._survey, self._walk, missing.entry
@@ -213,12 +213,9 @@ class Adoption:
             leaves += [(await self._history.read(image), True) for image in self._history.images(fmt.LEAF, directory)]
         entries: list[FoundName] = []
         for block, is_old in leaves:
-            leaf = Leaf(number_of(block), Glock(INODE, directory), directory, 0)
             with suppress(BlockDamaged):
-                leaf.load(bytearray(block))
                 is_proven = is_old or bool(fmt.fsid_of(block))
-                names = [Name(each.name, *each[2:]) for each in leaf.area.listing()]
-                entries += [FoundName(name, leaf.number, is_proven, is_old) for name in names]
+                entries += [FoundName(name, number_of(block), is_proven, is_old) for name in names_in_leaf(block)]
         # A leaf without the fsid for which the directory has no place may be one of a former filesystem.
         proven = {each.entry[1:] for each in entries if each.is_proven}
         has_strays = not all(each.is_proven for each in entries) and await self._lists_all_leaves(directory)
@@ -285,7 +282,7 @@ class Adoption:
         survey, walk, admission = self._survey, self._walk, self._admission
         if not any(admission.has(entry.number) and not survey.is_entered(entry.number) for entry, *_ in entries):
             return False
-        places = (owner, *(each.block for each in entries))
+        places = [owner] * (not await admission.needs(owner)) + [each.block for each in entries]
         number = next((each for each in places if survey.is_unclaimed(each) and not admission.has(each)), 0)
         if not number:
             return False

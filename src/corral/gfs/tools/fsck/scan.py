@@ -7,10 +7,13 @@ from typing import Final, final
 
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.device import Device
+from corral.gfs.disk.directory import Leaf
 from corral.gfs.disk.format import BLOCK, DINODE_STATE, FREE, UNLINKED, USED
+from corral.gfs.locking.glock import INODE, Glock
 from corral.gfs.tools.fsck.blocks import changed_at, corrected, kind_of, number_of, owner_of
 from corral.gfs.tools.fsck.claims import merged, ranges_in, select
 from corral.gfs.tools.fsck.groups import Groups
+from corral.gfs.tools.fsck.names import Name
 from corral.gfs.tools.fsck.parts import range_of
 from corral.gfs.tools.fsck.survey import Survey
 
@@ -45,6 +48,13 @@ async def _metadata_of(device: Device, runs: list[tuple[int, int]]) -> list[tupl
 
     await device.in_parallel(runs, search)
     return sorted(metadata)
+
+
+def names_in_leaf(block: bytes) -> list[Name]:
+    """Raises BlockDamaged."""
+    leaf = Leaf(number_of(block), Glock(INODE, owner_of(block)), owner_of(block), 0)
+    leaf.load(bytearray(block))
+    return [Name(each.name, *each[2:]) for each in leaf.area.listing()]
 
 
 @final
