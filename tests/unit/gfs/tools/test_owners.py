@@ -555,6 +555,26 @@ def test_the_image_of_a_removed_dinode_does_not_replace_the_leaf_of_a_found_file
     assert content in m.repaired(dict.fromkeys(lost, fmt.ZERO_BLOCK))[1].values(), "GFS-106"
 
 
+def test_the_images_of_removed_dinodes_do_not_replace_the_data_of_a_found_file() -> None:
+    m = Lun(journal_blocks=128)
+    m.mkdir("d")
+    m.touch("image")
+    m.remount()
+    for index in range(40):
+        m.touch(f"d/removed{index}")
+    m.move_to(1)
+    for index in range(40):
+        m.rm(f"d/removed{index}")
+    m.move_to(1)
+    m.write("image", content := b"A" * BLOCK * (m.run(m.fs.statfs()).blocks_free - 8))
+    m.mv("image", "d/image")
+    m.forget()
+    m.forget()
+    lost = [m.number("d"), *(each.number for each in m.volume.rgrps)]
+    _, files = m.repaired(dict.fromkeys(lost, fmt.ZERO_BLOCK))
+    assert [each == content for path, each in files.items() if path != "/log"] == [True], "GFS-106"
+
+
 def test_a_root_that_seems_older_than_its_filesystem_keeps_its_names() -> None:
     """The repair of 0.2.0 makes a new root without an fsid, and the clock of its host may be wrong."""
     m = Lun()

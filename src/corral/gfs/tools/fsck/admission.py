@@ -5,6 +5,7 @@ dinode is *vouched for* if a sound bitmap records it. Any other one is *doubtful
 has one of its blocks, because that shows that it was removed or forged.
 """
 
+from bisect import bisect_left
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from typing import Any, Final, final
@@ -19,6 +20,7 @@ from corral.gfs.tools.fsck.conflicts import claimants
 from corral.gfs.tools.fsck.evidence.history import History
 from corral.gfs.tools.fsck.groups import Groups
 from corral.gfs.tools.fsck.names import name_at, offsets
+from corral.gfs.tools.fsck.parts import range_of
 from corral.gfs.tools.fsck.scan import Found, names_in_leaf
 from corral.gfs.tools.fsck.survey import Survey
 
@@ -33,10 +35,12 @@ class Admission:
     """Admits found dinodes to the repaired filesystem. `parents` maps each admitted directory to the parent that its
     dinode names."""
 
-    def __init__(self, survey: Survey, groups: Groups, history: History) -> None:
+    def __init__(self, survey: Survey, groups: Groups, history: History, found: Found) -> None:
         self._survey: Final = survey
         self._groups: Final = groups
         self._history: Final = history
+        self._found: Final = found
+        self._last_uses: dict[int, int] | None = None
         self._trust: Final = Claims(survey.claims.groups)
         self.parents: Final[dict[int, int]] = {}
 
@@ -61,8 +65,22 @@ class Admission:
                     return parts.is_torn or number in parts.meta
         return False
 
-    async def examine(self, found: Found) -> None:
-        survey = self._survey
+    async def last_use(self, number: int) -> int:
+        """Returns the latest time at which an admitted file had an extent in the block of a logged dinode, or 0."""
+        if self._last_uses is None:
+            self._last_uses = uses = {}
+            logged = self._history.owners(fmt.DINODE)
+            for owner in filter(self.has, self._found.dinodes):
+                with suppress(BlockDamaged):
+                    parts = await self._survey.reader.parts(owner)
+                    time_ns = parts.inode.ctime_ns
+                    for first, end in map(range_of, parts.tree.items):
+                        for at in logged[bisect_left(logged, first) : bisect_left(logged, end)]:
+                            uses[at] = max(uses.get(at, 0), time_ns)
+        return self._last_uses.get(number, 0)
+
+    async def examine(self) -> None:
+        survey, found = self._survey, self._found
         removed = await self._of_removed() if found.dinodes else []
         contested: list[_Contested] = []
         for done, number in enumerate(found.dinodes):
@@ -85,7 +103,7 @@ class Admission:
             elif taken:
                 contested.append((number, head, taken))
         if contested:
-            await self._admit_genuine(await self._newer(contested), found)
+            await self._admit_genuine(await self._newer(contested))
 
     async def _of_removed(self) -> list[Range]:
         """Returns the claimed blocks of files that were removed while open. Such a file may be outdated, so its claim
@@ -129,12 +147,12 @@ class Admission:
                 newer.append((number, head, taken))
         return newer
 
-    async def _admit_genuine(self, newer: list[_Contested], found: Found) -> None:
+    async def _admit_genuine(self, newer: list[_Contested]) -> None:
         """Admits those that no guest can have forged. Any other one could steal data, so it is only reported."""
         survey = self._survey
         unproven = {(head["formal"], number) for number, head, _ in newer if not await self._is_genuine(number)}
         if unproven:
-            async for names in self._genuine_names(found):
+            async for names in self._genuine_names():
                 unproven.difference_update(names)
         disputed: list[Range] = []
         for number, head, taken in newer:
@@ -153,14 +171,14 @@ class Admission:
         block = bytes(await self._survey.blocks.read(number, fmt.DINODE))
         return self.trust(number) == VOUCHED or bool(fmt.fsid_of(block)) or self._history.knows(block)
 
-    async def _genuine_names(self, found: Found) -> AsyncIterator[list[tuple[int, int]]]:
+    async def _genuine_names(self) -> AsyncIterator[list[tuple[int, int]]]:
         """Yields the formal numbers and the dinodes in each found directory or leaf that no guest can have forged."""
         survey = self._survey
         for number in self.parents:
             with suppress(BlockDamaged):
                 row = (await survey.reader.parts(number)).names if await self._is_genuine(number) else bytearray()
                 yield [name_at(row, at)[1:3] for at in offsets(row)]
-        for owner, number in ((owner, at) for owner, leaves in found.leaves.items() for at in leaves):
+        for owner, number in ((owner, at) for owner, leaves in self._found.leaves.items() for at in leaves):
             with suppress(BlockDamaged):
                 if fmt.fsid_of(block := await survey.blocks.read(number, fmt.LEAF, owner)):
                     yield [each[1:3] for each in names_in_leaf(bytes(block))]

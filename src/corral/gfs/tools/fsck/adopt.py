@@ -12,7 +12,7 @@ from corral.gfs.cache.inode import S_IFREG
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.format import BLOCK, CLUSTER, DINODE_STATE, FREE, UNLINKED, BlockDamaged
 from corral.gfs.tools.fsck.admission import DOUBTFUL, VOUCHED, Admission
-from corral.gfs.tools.fsck.blocks import number_of, stamp_of
+from corral.gfs.tools.fsck.blocks import changed_at, number_of, stamp_of
 from corral.gfs.tools.fsck.evidence.history import History
 from corral.gfs.tools.fsck.extents import FoundExtents
 from corral.gfs.tools.fsck.groups import Groups
@@ -67,7 +67,7 @@ class Adoption:
         self._history: Final = history
         self._found: Final = found
         self._root_formal: Final = root_formal
-        self._admission: Final = Admission(survey, groups, history)
+        self._admission: Final = Admission(survey, groups, history, found)
         self._extents: Final = FoundExtents(survey, groups, history, found)
         self._files: Final[list[Missing]] = []  # These are restored when all sound files have claimed their blocks.
         self._outdated: Final[set[int]] = (
@@ -79,7 +79,7 @@ class Adoption:
         self.orphans: Final = bytearray()
 
     async def run(self) -> None:
-        await self._admission.examine(self._found)
+        await self._admission.examine()
         for number in filter(self._admission.has, self._found.dinodes):
             await self._extents.doubt_if_reused(number)
         await self._directories()
@@ -163,13 +163,21 @@ class Adoption:
             return await self._groups.state(number) == DINODE_STATE
         return not await self._admission.needs(number)
 
+    async def _may_restore(self, missing: Missing) -> bool:
+        """A found name may be outdated. Its file was removed if a found file has had its block at a later time."""
+        number = missing.entry.number
+        if not await self._is_vacant(number):
+            return False
+        image = await self._old_dinode(missing.entry) if missing.is_found and not self._groups.trusts(number) else None
+        return image is None or await self._admission.last_use(number) <= max(0, changed_at(image))
+
     async def _restore_directory(self, missing: Missing) -> None:
         survey, walk, entry = self._survey, self._walk, missing.entry
         number, is_root = entry.number, not missing.directory
         if is_root:
             entry = Name(b"", self._root_formal or survey.new_formal(), number, DIRECTORY)
             survey.findings.add("root", number, f"the root directory is built anew: {missing.error}")
-        elif walk.is_taken(missing.directory, entry) or not await self._is_vacant(number):
+        elif walk.is_taken(missing.directory, entry) or not await self._may_restore(missing):
             await self._give_up(missing)
             return
         above = Parent(number, entry.formal) if is_root else await self._parent(missing.directory)
@@ -340,7 +348,7 @@ class Adoption:
             return
         if survey.is_entered(number) and await self._is_restored(entry):
             await walk.visit(Parent(missing.directory, 0), bytearray(entry.pack()))
-        elif await self._is_vacant(number) and await self._restore(entry, entry.formal, missing.error):
+        elif await self._may_restore(missing) and await self._restore(entry, entry.formal, missing.error):
             await walk.keep(missing.directory, entry, entry.type)
         else:
             await self._give_up(missing)
