@@ -174,6 +174,18 @@ def test_no_bitmap_is_trusted_if_the_totals_and_a_directory_are_lost() -> None:
     assert CONTENT in repaired(m, old | lost).values()
 
 
+def test_a_dinode_that_the_totals_count_is_searched_beyond_the_damaged_group() -> None:
+    m = Mounted(4096)
+    m.touch("log")
+    m.remount()
+    first, *_, last = (each.number for each in m.volume.rgrps)
+    old = saved(m, first)
+    m.write("file", CONTENT)
+    forget(m)
+    m.run(m.fs.destroy())
+    assert CONTENT in repaired(m, old | dict.fromkeys([m.volume.root, last], fmt.ZERO_BLOCK)).values()
+
+
 def test_a_header_in_a_damaged_old_commit_shows_that_the_bitmap_is_outdated() -> None:
     m = Mounted(4096)
     old, earlier = saved(m, *(each.number for each in m.volume.rgrps)), log_headers(m)

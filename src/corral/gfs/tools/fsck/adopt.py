@@ -75,7 +75,6 @@ class Adoption:
         )  # The dinodes of these directories were rebuilt, or taken from a journal.
         self._searched: Final[set[int]] = set()  # The found leaves of these directories have been used.
         self._unproven: Final[dict[int, list[FoundName]]] = {}
-        self._reported: Final[set[int]] = set()  # The loss of these dinodes has been reported.
         self.orphans: Final = bytearray()
 
     async def run(self) -> None:
@@ -321,7 +320,7 @@ class Adoption:
             except BlockDamaged as error:
                 survey.findings.add_unnamed("inode", number, f"inode {number} has no name, and cannot be read: {error}")
                 self._admission.add(number, FREE)
-                self._reported.add(number)
+                survey.given_up.add(number)
                 return False
             formal, mode, flags = inode.formal, inode.mode, inode.flags
         self.orphans.extend(Name(b"#%d" % number, formal, number, mode >> 12 & 15).pack())
@@ -414,7 +413,7 @@ class Adoption:
         is_removed = await self._groups.state(entry.number) == FREE
         if missing.is_found and (is_removed or not survey.is_unclaimed(entry.number)):
             return
-        self._reported.add(entry.number)
+        survey.given_up.add(entry.number)
         what = "directory" if entry.type == DIRECTORY else "file"
         message = f"this {what} is lost{', or had been removed' * is_removed}: {missing.error}"
         survey.findings.add("inode", entry.number, message, missing.directory, entry.name)
@@ -425,7 +424,7 @@ class Adoption:
         numbers = set(self._found.nodes)
         for index in sorted(set(groups.differing()) - groups.doubted):
             numbers.update(filter(survey.is_unclaimed, await groups.recorded_dinodes(index)))
-        for number in sorted(numbers - self._reported):
+        for number in sorted(numbers - survey.given_up):
             if await groups.state(number) not in (None, DINODE_STATE) or not await self._is_vacant(number):
                 continue
             error = BlockDamaged(number, "is no sound dinode")
@@ -436,4 +435,5 @@ class Adoption:
             if await self._restore(entry, 0, error):
                 self.orphans.extend(entry.pack())
             elif groups.trusts(number) and number not in survey.system_places:
+                survey.given_up.add(number)
                 survey.findings.add_unnamed("inode", number, f"inode {number} is lost, and so is its name")

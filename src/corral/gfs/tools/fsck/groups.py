@@ -196,19 +196,27 @@ class Groups:
         if self.recorded != self.counted:
             self.doubted.update(self._older_than(logged))
             self.outdated.update(self._restored)
-        self.doubted.update(self.damaged, self.outdated, await self.contradicted())
+        self.doubted.update(self.damaged, self.outdated, await self._with_unrecorded())
         if not self._fit_totals():
             self.doubted.update(range(len(self._entries)))
 
     def _older_than(self, logged: dict[int, int]) -> list[int]:
         return [index for index, own in self._generations.items() if logged.get(self._entries[index][0], 0) > own]
 
+    async def _with_unrecorded(self) -> set[int]:
+        return {index for index in self.differing() if index not in self.doubted and await self.unrecorded(index)}
+
     async def contradicted(self) -> list[int]:
-        """Returns the trusted groups in which a file has a block that is recorded as free. If the totals are lost, a
-        name in a found directory is enough to show such a file."""
-        named = self._survey.refused - self.doubted if self.counted is None else set()
-        claimed = {index for index in self.differing() if index not in self.doubted and await self.unrecorded(index)}
-        return sorted(named | claimed)
+        """Returns the trusted groups in which a found file has a block that is recorded as free. Unless the totals
+        confirm the bitmaps or the claims, a name in a found directory is enough to show such a file. If they count a
+        dinode that is neither found nor known to be lost, any group may hide it."""
+        survey, claimed, indexes = self._survey, self.claimed(), await self._with_unrecorded()
+        if self.counted not in (self.recorded, claimed):
+            indexes |= survey.refused - self.doubted
+            lost = sum(not survey.is_entered(number) for number in survey.given_up | survey.system_places)
+            if not indexes and self.counted is not None and self.counted.dinodes > claimed.dinodes + lost:
+                indexes = set(range(len(self._entries))) - self.doubted
+        return sorted(indexes)
 
     def _fit_totals(self) -> bool:
         """Returns whether errors in the `doubted` groups alone can explain why the bitmaps differ from the totals.

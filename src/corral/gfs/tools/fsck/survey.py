@@ -79,6 +79,7 @@ class Survey:
         self.charges: Final[dict[tuple[int, int, int, int], list[int]]] = {}  # See `count`.
         self.missing: Final[list[Missing]] = []
         self.refused: Final[set[int]] = set()  # In these groups, a whole directory names a dinode that is not admitted.
+        self.given_up: Final[set[int]] = set()  # The loss of these dinodes has been reported.
         self.torn: Final[list[Parts]] = []  # These files have lost nodes of their trees.
         self.rebuilt: Final[dict[int, str]] = {}  # Each dinode that fsck has made has the text of its finding.
         self.is_suspect = False  # Something is lost or outdated, so there may be more to find.
