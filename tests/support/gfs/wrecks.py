@@ -218,7 +218,9 @@ class Wreck:
         try:
             return m.run(fsck.check(m.world, disk or m.disk, choice=Choice(self.choice, "c:n"), **options))
         except MountRefused as error:
-            same = [n for n in self.superblocks() if _is_near(_block(self.image, n), _block(self.old.image, n))]
+            own = (self.old.image, *self.old.earlier[1:])
+            versions = [(n, _block(image, n)) for image in own for n in self.superblocks()]
+            same = [n for n, old in versions if f"block {n}:" in str(error) and _is_near(_block(self.image, n), old)]
             sound = [number for number in self.superblocks() if number not in self.damaged] or same
             if self.choice is not None or "--superblock" not in str(error) or not sound:
                 raise
