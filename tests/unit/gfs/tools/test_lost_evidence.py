@@ -242,3 +242,22 @@ def test_lost_attributes_do_not_count_as_a_missing_part_of_a_high_tree(monkeypat
     content, lost = m.read("file"), m.volume.inodes.by_number[number_of(m, "file")].xattr
     m.run(m.fs.destroy())
     assert repaired(m, journal | {lost: fmt.ZERO_BLOCK}).get("/file") == content
+
+
+@pytest.mark.interpreted
+def test_the_leaves_below_a_lost_node_are_searched_beyond_the_damaged_group(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(extent, "ROOT_ITEMS", 3)
+    monkeypatch.setattr(extent, "NODE_ITEMS", 4)
+    m = Mounted(4096)
+    m.touch("log")
+    m.touch("file")
+    m.remount()
+    first, *_, last = (each.number for each in m.volume.rgrps)
+    old, number = saved(m, first), number_of(m, "file")
+    for block in range(0, 40, 2):
+        m.write("file", b"x", block * BLOCK)
+    content = m.read("file")
+    forget(m)
+    m.run(m.fs.destroy())
+    lost = dict.fromkeys([last, *owned(m.disk.content, number)], fmt.ZERO_BLOCK)
+    assert content in repaired(m, old | lost).values()

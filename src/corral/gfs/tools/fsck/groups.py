@@ -208,13 +208,14 @@ class Groups:
 
     async def contradicted(self) -> list[int]:
         """Returns the trusted groups in which a found file has a block that is recorded as free. Unless the totals
-        confirm the bitmaps or the claims, a name in a found directory is enough to show such a file. If they count a
-        dinode that is neither found nor known to be lost, any group may hide it."""
+        confirm the bitmaps or the claims, a name in a found directory is enough to show such a file. Any group may
+        then hide a dinode or a leaf that is counted, but neither found nor known to be lost."""
         survey, claimed, indexes = self._survey, self.claimed(), await self._with_unrecorded()
         if self.counted not in (self.recorded, claimed):
             indexes |= survey.refused - self.doubted
             lost = sum(not survey.is_entered(number) for number in survey.given_up | survey.system_places)
-            if not indexes and self.counted is not None and self.counted.dinodes > claimed.dinodes + lost:
+            lacks_dinodes = self.counted is not None and self.counted.dinodes > claimed.dinodes + lost
+            if not indexes and (lacks_dinodes or survey.lacks_leaves):
                 indexes = set(range(len(self._entries))) - self.doubted
         return sorted(indexes)
 

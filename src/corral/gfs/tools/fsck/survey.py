@@ -80,6 +80,7 @@ class Survey:
         self.missing: Final[list[Missing]] = []
         self.refused: Final[set[int]] = set()  # In these groups, a whole directory names a dinode that is not admitted.
         self.given_up: Final[set[int]] = set()  # The loss of these dinodes has been reported.
+        self.lacks_leaves = False  # The search has not found all leaves to which a damaged index node has led.
         self.torn: Final[list[Parts]] = []  # These files have lost nodes of their trees.
         self.rebuilt: Final[dict[int, str]] = {}  # Each dinode that fsck has made has the text of its finding.
         self.is_suspect = False  # Something is lost or outdated, so there may be more to find.
