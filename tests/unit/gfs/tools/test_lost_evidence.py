@@ -81,6 +81,24 @@ def test_the_old_image_of_a_lost_dinode_hides_no_later_file() -> None:
     assert CONTENT in repaired(m, journal | dict.fromkeys(lost, fmt.ZERO_BLOCK)).values()
 
 
+@pytest.mark.parametrize("has_fsid", [True, False])
+def test_a_file_that_has_lost_a_write_hides_no_later_dinode(has_fsid: bool) -> None:
+    m = Mounted(4096)
+    m.touch("log")
+    m.mkdir("d")
+    m.write("shrunk", bytes(200 * BLOCK))
+    fill(m, "ballast")
+    m.remount()
+    damage = saved(m, number_of(m, "shrunk")) | {number_of(m, "d"): fmt.ZERO_BLOCK}
+    m.truncate("shrunk", 0)
+    m.remount()
+    m.volume.journal.fsid *= has_fsid
+    m.write("d/file", CONTENT)
+    forget(m)
+    m.run(m.fs.destroy())
+    assert CONTENT in repaired(m, damage).values()
+
+
 def test_a_newer_header_shows_that_a_journal_has_lost_its_end() -> None:
     """All dinodes of the journal that could show it are lost."""
     m = Mounted(4096)

@@ -256,6 +256,10 @@ class Groups:
         """Returns the claimed blocks that a group records as free."""
         return await self._where(index, (USED, UNLINKED, DINODE_STATE), (FREE,))
 
+    async def misrecorded(self, index: int) -> list[Range]:
+        """Returns the blocks of files, except dinodes, that a group records as free or as dinodes."""
+        return await self._where(index, (USED,), (FREE, DINODE_STATE))
+
     async def ownerless(self, index: int) -> list[Range]:
         """Returns the unclaimed blocks that a group records as used, except dinodes."""
         return await self._where(index, (FREE,), (USED,))

@@ -8,10 +8,12 @@ from typing import Final, final
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.device import Device
 from corral.gfs.disk.directory import Leaf
+from corral.gfs.disk.extentnode import MARK
 from corral.gfs.disk.format import BLOCK, DINODE_STATE, FREE, UNLINKED, USED
 from corral.gfs.locking.glock import INODE, Glock
 from corral.gfs.tools.fsck.blocks import changed_at, corrected, kind_of, number_of, owner_of
-from corral.gfs.tools.fsck.claims import merged, ranges_in, select
+from corral.gfs.tools.fsck.claims import merged, overlaps, ranges_in, select
+from corral.gfs.tools.fsck.conflicts import claimants
 from corral.gfs.tools.fsck.groups import Groups
 from corral.gfs.tools.fsck.names import Name
 from corral.gfs.tools.fsck.parts import range_of
@@ -78,21 +80,37 @@ class Found:
             (self.leaves if kind == fmt.LEAF else self.nodes).setdefault(owner_of(block), []).append(number)
 
 
-async def _hidden_dinodes(survey: Survey, indexes: set[int]) -> list[int]:
-    """Returns the dinodes in these groups that lie in the extents of a file whose lost dinode a damaged journal has
-    replaced. The file may have freed these blocks since. Only later dinodes with the fsid count, which no guest can
-    forge."""
-    blocks = survey.blocks
+async def _suspects(survey: Survey, groups: Groups) -> set[int]:
+    """Returns the files that may be outdated: those from a journal, and those that a bitmap or a file contradicts."""
+    suspects = set(filter(survey.is_entered, (survey.blocks.lost | survey.guessed) - survey.reserved))
+    disputed = list(survey.claims.contested)
+    for index in groups.differing():
+        disputed += await groups.misrecorded(index)
+    if disputed:
+        suspects.update([parts.inode.number async for parts, _ in claimants(survey, merged(disputed))])
+    return suspects
+
+
+async def _hidden_dinodes(survey: Survey, groups: Groups) -> list[int]:
+    """Returns the dinodes in the extents of files that may have freed these blocks. Reserved space may still have an
+    earlier dinode, which does not count. Nor does one that a guest can have forged."""
+    blocks, indexes = survey.blocks, {*groups.differing(), *groups.doubted}
     hidden: set[int] = set()
-    for owner in filter(survey.is_entered, sorted(blocks.lost - survey.reserved)):
+    for owner in sorted(await _suspects(survey, groups)):
         parts = await survey.reader.parts(owner)
+        written = merged([range_of(each) for each in parts.tree.items if not each[1] & MARK])
         ranges = [each for each in map(range_of, parts.tree.items) if survey.claims.index_of(each[0]) in indexes]
         runs = [(at, min(PIECE, end - at)) for first, end in merged(ranges) for at in range(first, end, PIECE)]
         for at in range(0, len(runs), PIECES):
-            survey.progress("blocks of a restored file", at, len(runs))
+            survey.progress("blocks of an outdated file", at, len(runs))
             for number, kind, block in await _metadata_of(blocks.device, runs[at : at + PIECES]):
-                is_later = kind == fmt.DINODE and changed_at(block) > parts.inode.ctime_ns
-                if is_later and fmt.fsid_of(block) == blocks.fsid and not survey.is_entered(number):
+                if kind != fmt.DINODE or survey.is_entered(number):
+                    continue
+                is_recorded = await groups.state(number) == DINODE_STATE
+                is_current = is_recorded and groups.is_confirmed(survey.claims.index_of(number))
+                has_replaced_data = overlaps(number, number + 1, written) and number not in survey.replayed
+                is_later = has_replaced_data or changed_at(block) > parts.inode.ctime_ns
+                if is_current or (is_later and fmt.fsid_of(block) == blocks.fsid):
                     hidden.add(number)
     return sorted(hidden)
 
@@ -130,7 +148,7 @@ async def scan(survey: Survey, groups: Groups, is_empty: Callable[[int, int], bo
         for number, _, block in await _metadata_of(blocks.device, runs):
             if blocks.is_ours(block) and number not in blocks.pending and survey.is_unclaimed(number):
                 found.add(number, block)
-    found.dinodes.extend(await _hidden_dinodes(survey, {*groups.differing(), *groups.doubted}))
+    found.dinodes.extend(await _hidden_dinodes(survey, groups))
     for number, image in sorted(blocks.pending.items()):
         if survey.is_unclaimed(number):
             found.add(number, image)
