@@ -81,8 +81,8 @@ def test_the_old_image_of_a_lost_dinode_hides_no_later_file() -> None:
     assert CONTENT in repaired(m, journal | dict.fromkeys(lost, fmt.ZERO_BLOCK)).values()
 
 
-@pytest.mark.parametrize("has_fsid", [True, False])
-def test_a_file_that_has_lost_a_write_hides_no_later_dinode(has_fsid: bool) -> None:
+@pytest.mark.parametrize("witness", ["fsid", "bitmap", "journal"])
+def test_a_file_that_has_lost_a_write_hides_no_later_dinode(witness: str) -> None:
     m = Mounted(4096)
     m.touch("log")
     m.mkdir("d")
@@ -91,10 +91,14 @@ def test_a_file_that_has_lost_a_write_hides_no_later_dinode(has_fsid: bool) -> N
     m.remount()
     damage = saved(m, number_of(m, "shrunk")) | {number_of(m, "d"): fmt.ZERO_BLOCK}
     m.truncate("shrunk", 0)
-    m.remount()
-    m.volume.journal.fsid *= has_fsid
-    m.write("d/file", CONTENT)
     forget(m)
+    m.remount()
+    m.volume.journal.fsid *= witness == "fsid"
+    m.write("d/file", CONTENT)
+    if witness != "journal":
+        forget(m)
+    if witness != "bitmap":
+        damage[m.volume.system[b"statfs"][1]] = fmt.ZERO_BLOCK
     m.run(m.fs.destroy())
     assert CONTENT in repaired(m, damage).values()
 

@@ -68,7 +68,7 @@ class Admission:
     async def last_use(self, number: int) -> int:
         """Returns the latest time at which an admitted file had an extent in the block of a logged dinode, or 0."""
         if self._last_uses is None:
-            self._last_uses = uses = {}
+            self._last_uses = {}
             logged = self._history.owners(fmt.DINODE)
             for owner in filter(self.has, self._found.dinodes):
                 with suppress(BlockDamaged):
@@ -76,7 +76,7 @@ class Admission:
                     time_ns = parts.inode.ctime_ns
                     for first, end in map(range_of, parts.tree.items):
                         for at in logged[bisect_left(logged, first) : bisect_left(logged, end)]:
-                            uses[at] = max(uses.get(at, 0), time_ns)
+                            self._last_uses[at] = max(self._last_uses.get(at, 0), time_ns)
         return self._last_uses.get(number, 0)
 
     async def examine(self) -> None:

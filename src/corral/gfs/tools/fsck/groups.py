@@ -240,6 +240,13 @@ class Groups:
         blocks is then outdated."""
         return self.recorded == self.counted and index not in self.damaged and index not in self.outdated
 
+    async def vouches_for(self, number: int) -> bool:
+        """Returns whether a bitmap records a dinode, and is confirmed or contradicted by no journal and no claim."""
+        index = self._survey.claims.index_of(number)
+        if index in self.outdated or await self.state(number) != DINODE_STATE:
+            return False
+        return self.is_confirmed(index) or not await self.unrecorded(index)
+
     async def free_in(self, first: int, end: int) -> list[Range]:
         """Returns those blocks of a range in one group that are known to be free."""
         index = self._survey.claims.index_of(first)

@@ -14,6 +14,7 @@ from corral.gfs.locking.glock import INODE, Glock
 from corral.gfs.tools.fsck.blocks import changed_at, corrected, kind_of, number_of, owner_of
 from corral.gfs.tools.fsck.claims import merged, overlaps, ranges_in, select
 from corral.gfs.tools.fsck.conflicts import claimants
+from corral.gfs.tools.fsck.evidence.history import History
 from corral.gfs.tools.fsck.groups import Groups
 from corral.gfs.tools.fsck.names import Name
 from corral.gfs.tools.fsck.parts import range_of
@@ -91,7 +92,7 @@ async def _suspects(survey: Survey, groups: Groups) -> set[int]:
     return suspects
 
 
-async def _hidden_dinodes(survey: Survey, groups: Groups) -> list[int]:
+async def _hidden_dinodes(survey: Survey, groups: Groups, history: History) -> list[int]:
     """Returns the dinodes in the extents of files that may have freed these blocks. Reserved space may still have an
     earlier dinode, which does not count. Nor does one that a guest can have forged."""
     blocks, indexes = survey.blocks, {*groups.differing(), *groups.doubted}
@@ -106,11 +107,10 @@ async def _hidden_dinodes(survey: Survey, groups: Groups) -> list[int]:
             for number, kind, block in await _metadata_of(blocks.device, runs[at : at + PIECES]):
                 if kind != fmt.DINODE or survey.is_entered(number):
                     continue
-                is_recorded = await groups.state(number) == DINODE_STATE
-                is_current = is_recorded and groups.is_confirmed(survey.claims.index_of(number))
                 has_replaced_data = overlaps(number, number + 1, written) and number not in survey.replayed
                 is_later = has_replaced_data or changed_at(block) > parts.inode.ctime_ns
-                if is_current or (is_later and fmt.fsid_of(block) == blocks.fsid):
+                is_genuine = fmt.fsid_of(block) == blocks.fsid or await history.has_copy(block)
+                if (is_later and is_genuine) or await groups.vouches_for(number):
                     hidden.add(number)
     return sorted(hidden)
 
@@ -142,13 +142,13 @@ async def unclaimed_runs(
             yield batch
 
 
-async def scan(survey: Survey, groups: Groups, is_empty: Callable[[int, int], bool]) -> Found:
+async def scan(survey: Survey, groups: Groups, history: History, is_empty: Callable[[int, int], bool]) -> Found:
     found, blocks = Found(), survey.blocks
     async for runs in unclaimed_runs(survey, groups, is_empty):
         for number, _, block in await _metadata_of(blocks.device, runs):
             if blocks.is_ours(block) and number not in blocks.pending and survey.is_unclaimed(number):
                 found.add(number, block)
-    found.dinodes.extend(await _hidden_dinodes(survey, groups))
+    found.dinodes.extend(await _hidden_dinodes(survey, groups, history))
     for number, image in sorted(blocks.pending.items()):
         if survey.is_unclaimed(number):
             found.add(number, image)

@@ -215,7 +215,7 @@ class Repair:
         survey, system, groups, walk, settlement = walked
         if not groups.may_hide_files():
             return bytearray()
-        found = await scan(survey, groups, self._is_empty)
+        found = await scan(survey, groups, history, self._is_empty)
         root_formal = await system.planned_root() if any(not each.directory for each in survey.missing) else 0
         adoption = Adoption(survey, groups, walk, history, found, root_formal)
         await adoption.run()
