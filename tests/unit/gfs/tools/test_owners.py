@@ -575,6 +575,17 @@ def test_the_images_of_removed_dinodes_do_not_replace_the_data_of_a_found_file()
     assert [each == content for path, each in files.items() if path != "/log"] == [True], "GFS-106"
 
 
+def test_lost_times_are_no_finding_after_the_former_holder_has_overwritten_its_journal() -> None:
+    m = Lun()
+    number = m.thin("image", b"A", 3)
+    old = m.block(number)
+    m.move_to(1)
+    m.write("image", b"B" * BLOCK)
+    assert m.repaired({number: old})[0].findings == []
+    m.forget()
+    m.unmount_clean()
+
+
 def test_a_root_that_seems_older_than_its_filesystem_keeps_its_names() -> None:
     """The repair of 0.2.0 makes a new root without an fsid, and the clock of its host may be wrong."""
     m = Lun()

@@ -36,8 +36,8 @@ async def _is_newer(history: History, image: Image, dinode: bytes) -> bool:
     logged = await history.read(image)
     if image.generation == generation_of(dinode) + 1 and differs_only_in_times(logged, dinode):
         # No flush precedes such a commit (GFS-6). After a power failure, the replay of the former holder can undo it.
-        others = [each for each in history.images(fmt.DINODE, image.number) if each.slot != image.slot]
-        if any(each.is_committed and each.generation == generation_of(dinode) for each in others):
+        others = history.images(fmt.EXTENT_NODE, image.number) + history.images(fmt.LEAF, image.number)
+        if not any((each.btime_ns, each.version) == (image.btime_ns, image.version) for each in others):
             return False
     return changed_at(logged) >= changed_at(dinode)
 
