@@ -171,8 +171,6 @@ def test_the_plugin_of_proxmox_takes_a_snapshot_on_an_old_mount(cluster: Cluster
 
 def test_a_guest_runs_through_an_upgrade_and_the_way_back(cluster: Cluster) -> None:
     """The direct threads use the ledger of the release, which then takes it over again."""
-    if cluster.release == V0_2:
-        pytest.skip("the filesystem has features by now that this release lacks")
     image, installed = cluster.mount(OLD) / "running", cluster.home.with_name("installed")
     present = installed.readlink()
     image.write_bytes(bytes(MIB))

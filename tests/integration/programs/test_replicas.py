@@ -4,6 +4,7 @@ import asyncio
 import errno
 import subprocess
 import sys
+import time
 from collections.abc import Callable
 from contextlib import AsyncExitStack
 from itertools import count
@@ -15,6 +16,7 @@ import pytest
 
 import corral
 from corral.recipes import Jobs, SharedDict, blocking, replica
+from corral.recipes.stored import PROBE_SECONDS
 from tests.integration.fuse_support import needs_fuse
 from tests.integration.localdisk import command, local_cluster
 from tests.support.real.stories import Mounted
@@ -168,6 +170,7 @@ def test_a_queue_in_a_file_loses_no_job_with_its_mount(tmp_path: Path) -> None:
                 finally:
                     producer.kill()
             assert errors.split() == [str(errno.EIO)] * 2
+            time.sleep(PROBE_SECONDS)  # While other jobs are free, a taker looks for lost workers only so often.
             with jobs.take(timeout=60) as job:
                 assert (job.data, job.attempts) == ("held", 2)
             while jobs.length():
