@@ -93,13 +93,13 @@ PLANTS: dict[str, tuple[Callable[[pytest.MonkeyPatch], Any], str]] = {
 }
 
 
-def failing_seed(name: str) -> int:
+def failure_of(name: str, number: str) -> tuple[int, str]:
+    """Returns the first seed whose explanation names this invariant. A bug can violate others too."""
     for seed in SEEDS:
-        try:
-            BODIES[name].run(seed)
-        except Exception:
-            return seed
-    raise AssertionError(f"no seed of {name} notices the bug")
+        text = replay.replay(name, seed)
+        if isinstance(text, str) and number in text.splitlines()[1]:
+            return seed, text
+    raise AssertionError(f"no seed of {name} reports {number}")
 
 
 def test_every_engine_is_here() -> None:
@@ -116,11 +116,8 @@ COMPILED = ("comm", "dlm", "gfs", "group", "nodes.locks")  # in a wheel
 def test_a_planted_bug_is_explained(name: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     plant, number = PLANTS[name]
     plant(monkeypatch)
-    seed = failing_seed(name)
-    text = replay.replay(name, seed)
-    assert isinstance(text, str)
+    seed, text = failure_of(name, number)
     _, meaning, count, *events, command = text.splitlines()
-    assert number in meaning
     assert "docs/internals/invariants.md" in meaning
     assert re.match(r"the last of \d+ events", count)
     event = NODE_EVENT if BODIES[name].whole else ENGINE_EVENT
@@ -156,14 +153,14 @@ def test_a_wrong_path_is_reported_before_the_run(
 
 def test_a_failing_test_shows_the_explanation(monkeypatch: pytest.MonkeyPatch) -> None:
     failure_is_success(monkeypatch)
-    seed = failing_seed("fence")
+    seed, _ = failure_of("fence", "FENCE-1")
     with pytest.raises(AssertionError, match="FENCE-1 of docs"), replay.explained("fence", seed):
         BODIES["fence"].run(seed)
 
 
 def test_a_new_seed_that_fails_is_kept_and_explained(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     failure_is_success(monkeypatch)
-    seed = failing_seed("fence")
+    seed, _ = failure_of("fence", "FENCE-1")
     monkeypatch.setenv("SEED", str(seed))
     kept = tmp_path / "seeds.txt"
     with pytest.raises(AssertionError, match="FENCE-1 of docs"):
