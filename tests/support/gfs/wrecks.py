@@ -22,10 +22,13 @@ from random import Random, SystemRandom
 from unittest.mock import patch
 
 from corral.gfs.disk import format as fmt
+from corral.gfs.disk.rgrp import Rgrp
 from corral.gfs.disk.superblock import MountRefused
+from corral.gfs.locking.glock import RGRP, Glock
 from corral.gfs.tools import dump
 from corral.gfs.tools.fsck import check as fsck
 from corral.gfs.tools.fsck import verify
+from corral.gfs.tools.fsck.blocks import owner_of
 from corral.gfs.tools.fsck.locate import Choice
 from tests.support.gfs.aged import SECRET, STORED, Aged, File, aged, contents, fill, owned, stored
 from tests.support.gfs.mounted import Mounted
@@ -169,15 +172,42 @@ class Wreck:
                 return False
         return not self.has_outdated_counts()
 
+    def recorded(self, number: int, lost: set[int]) -> int | None:
+        """Returns the state of a block in its bitmap, even in an outdated one, or None if that is not sound."""
+        header = max(at for at in self.blocks[fmt.RGRP] if at < number)
+        head = fmt.RGRP_HEAD.read(self.old.image, header * BLOCK + fmt.HEADER_SIZE)
+        group = Rgrp(header, head["data0"], head["blocks"], head["index"], Glock(RGRP, header))
+        if all(map(self.is_outdated, lost.intersection(range(header, group.data0)))):
+            with suppress(fmt.BlockDamaged):
+                block = bytearray(self._unflipped(header))
+                group.load(block, [bytearray(self._unflipped(at)) for at in group.stored(block)])
+                return group.state(number)
+        return None
+
+    def has_lost_state(self, number: int, state: int, lost: set[int]) -> bool:
+        """Returns whether the bitmap of a block is damaged, and does not record this state."""
+        header = max(at for at in self.blocks[fmt.RGRP] if at < number)
+        bitmaps = range(header, fmt.RGRP_HEAD.read(self.old.image, header * BLOCK + fmt.HEADER_SIZE)["data0"])
+        return not lost.isdisjoint(bitmaps) and self.recorded(number, lost) != state
+
+    def has_former_leaf(self, file: File, lost: set[int]) -> bool:
+        """Returns whether an outdated index node leads to a freed node that is still sound, and the bitmap no longer
+        shows that it is free. A node has no time, so nothing tells it from the others."""
+        for parent in filter(self.is_outdated, file.index):
+            owner = owner_of(_block(self.old.image, parent))
+            for at in set(owned(self.image, parent) or ()) - file.index - file.needs - lost:
+                is_own = at in self.blocks[fmt.EXTENT_NODE] and owner_of(_block(self.old.image, at)) == owner
+                if is_own and self.has_lost_state(at, fmt.FREE, lost):
+                    return True
+        return False
+
     def may_be_forged(self, number: int, paths: list[str], lost: set[int]) -> bool:
         """Returns whether a guest could have written an intact dinode and all that is left of its names: no fsid, no
         bitmap and no journal shows it."""
         block, model = _block(self.old.image, number), self.old.model
-        header = max(at for at in self.blocks[fmt.RGRP] if at < number)
-        bitmaps = range(header, fmt.RGRP_HEAD.read(self.old.image, header * BLOCK + fmt.HEADER_SIZE)["data0"])
         images = (_block(self.image, at) for at in self.old.journals - self.damaged.keys())
         is_logged = any(all(each[at : at + 8] == block[at : at + 8] for at in (0, 16, 32)) for each in images)
-        if fmt.fsid_of(block) or lost.isdisjoint(bitmaps) or is_logged or paths == [""]:
+        if fmt.fsid_of(block) or not self.has_lost_state(number, fmt.DINODE_STATE, lost) or is_logged or paths == [""]:
             return False
         for entry in {model.entries[path] for path in paths} - lost:
             above, path = next((at, path) for at, (path, blocks) in model.directories.items() if entry in blocks)
@@ -304,6 +334,8 @@ def judge(wreck: Wreck, found: dict[str, tuple[int, bytes | None]], report: fsck
             is_left_out = number in left_out and file.data & _outdated_claims(wreck)
             if is_left_out and wreck.may_be_forged(number, file.paths, lost):
                 continue
+            if not is_right and number in paths and wreck.has_former_leaf(file, lost):
+                continue  # GFS-145 still demands a report.
             assert is_right, f"GFS-106 {file.paths} of inode {number} is {'wrong' if number in paths else 'gone'}"
             if number in doubted and _may_be_doubted(wreck, number, file):
                 continue

@@ -6,6 +6,7 @@ from random import Random
 import pytest
 
 from corral.api.gfs import FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE
+from corral.gfs.disk import extent
 from corral.gfs.disk import format as fmt
 from corral.gfs.tools import mkfs
 from corral.gfs.tools.fsck import lostfound
@@ -523,6 +524,8 @@ def test_a_contested_dinode_without_the_fsid_needs_a_genuine_name(name: str) -> 
     m.forget()
     wreck = wrecks.Wreck(finish(m, Life(m, Random(0), clones=False), [b""], None), Random(0))
     assert wreck.may_be_forged(number, ["/top/d/new"], set(lost)) == (name == "lost")
+    wreck.damaged |= dict.fromkeys(lost[1:], "older")  # Such a bitmap still records the dinode.
+    assert not wreck.may_be_forged(number, ["/top/d/new"], set(lost))
     m.mount()
     report, files = m.repaired(damage | dict.fromkeys(lost, fmt.ZERO_BLOCK))
     assert (b"B" * 20 * BLOCK in files.values()) == (name != "lost"), "GFS-106"
@@ -584,6 +587,74 @@ def test_lost_times_are_no_finding_after_the_former_holder_has_overwritten_its_j
     assert m.repaired({number: old})[0].findings == []
     m.forget()
     m.unmount_clean()
+
+
+@pytest.fixture
+def small_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(extent, "ROOT_ITEMS", 3)
+    monkeypatch.setattr(extent, "NODE_ITEMS", 4)
+
+
+@pytest.mark.parametrize("bitmap", ["sound", "old", "lost"])
+@pytest.mark.parametrize("is_overwritten", [False, True])
+@pytest.mark.parametrize("rewritten", [0, 4, 8])
+@pytest.mark.interpreted
+@pytest.mark.usefixtures("small_nodes")
+def test_an_outdated_index_node_loses_the_leaves_that_are_recorded_as_free(
+    rewritten: int, is_overwritten: bool, bitmap: str
+) -> None:
+    m = Lun()
+    m.write("room", bytes(30 * BLOCK))
+    number = m.thin("image", b"A", 32)
+    node = m.leaf("image")
+    header, leaves = m.volume.rgrp_of(node).number, set(owned(m.disk.content, node))
+    damage = {node: m.block(node)} | {"sound": {}, "old": {header: m.block(header)}, "lost": {header: fmt.ZERO_BLOCK}}[
+        bitmap
+    ]
+    m.trim("image", 16, 16)
+    m.rm("room")
+    m.remount()
+    for index in range(rewritten):
+        m.write("image", b"B" * BLOCK, (17 + 2 * index) * BLOCK)
+    m.forget()
+    m.remount()
+    freed = leaves - set(owned(m.disk.content, node))
+    if is_overwritten:
+        damage[min(freed)] = fmt.ZERO_BLOCK
+    content = m.read("image")
+    wreck = wrecks.Wreck(finish(m, Life(m, Random(0), clones=False), [b""], None), Random(0))
+    for at, block in damage.items():
+        wreck.image[at * BLOCK : (at + 1) * BLOCK] = block
+        wreck.damaged[at] = "older" if any(block) else "zeros"
+    assert wreck.has_former_leaf(wreck.old.model.files[number], set(damage)) == (bitmap != "sound")
+    m.mount()
+    report, files = m.repaired(damage)
+    if bitmap == "sound":
+        assert content in files.values()
+    else:
+        assert report.unnamed or "/image" in {each.path for each in report.findings}, "GFS-145"
+
+
+@pytest.mark.interpreted
+@pytest.mark.usefixtures("small_nodes")
+def test_an_outdated_file_hides_no_leaf_below_a_lost_node() -> None:
+    """Nothing contradicts the outdated file, because the bitmaps are lost."""
+    m = Lun()
+    m.touch("image")
+    m.write("shrunk", bytes(12 * BLOCK))
+    m.write("room", bytes(100 * BLOCK))
+    fill(m, "ballast")
+    m.remount()
+    old = {m.number("shrunk"): m.block(m.number("shrunk"))}
+    for path in ("shrunk", "room"):
+        m.truncate(path, 0)
+    m.remount()
+    number, content = m.thin("image", b"A", 32), m.read("image")
+    m.forget()
+    lost = [*owned(m.disk.content, number), *(each.number for each in m.volume.rgrps)]
+    _, files = m.repaired(old | dict.fromkeys(lost, fmt.ZERO_BLOCK))
+    assert content in files.values()
+    assert b"A" not in files.get("/shrunk", b"")
 
 
 def test_a_root_that_seems_older_than_its_filesystem_keeps_its_names() -> None:

@@ -41,7 +41,7 @@ class Candidate(NamedTuple):
         return self.items[0][0], self.items[-1][0] + self.items[-1][2]
 
 
-def _node(block: bytes, owner: int, end: int) -> ExtentNode:
+def decode_node(block: bytes, owner: int, end: int) -> ExtentNode:
     level = fmt.NODE_HEAD.unpack_from(block, fmt.HEADER_SIZE)[0]
     node = ExtentNode(number_of(block), Glock(INODE, owner), owner, level, is_loaded=False, stamp=stamp_of(block))
     node.load(bytearray(block), end)
@@ -65,13 +65,13 @@ class FoundExtents:
         images = self._history.images(fmt.EXTENT_NODE, owner)
         for image in images:
             with suppress(BlockDamaged):
-                node = _node(await self._history.read(image), owner, blocks.end)
+                node = decode_node(await self._history.read(image), owner, blocks.end)
                 named.update(child.number for child in node.children)
         nodes: list[tuple[ExtentNode, bool]] = []
         for number in self._found.nodes.pop(owner, ()):
             with suppress(BlockDamaged):
                 block = bytes(await blocks.read(number, fmt.EXTENT_NODE, owner))
-                nodes.append((_node(block, owner, blocks.end), bool(fmt.fsid_of(block))))
+                nodes.append((decode_node(block, owner, blocks.end), bool(fmt.fsid_of(block))))
         if not stamp[1]:
             stamp = next((node.stamp for node, _ in nodes if node.stamp[0] == stamp[0]), stamp)
         leaves: list[Candidate] = []
@@ -89,7 +89,7 @@ class FoundExtents:
             if not node.level:
                 is_sure = has_fsid and not is_free
                 leaves.append(Candidate(node.number, items_of(node), is_sure, is_free, formal, is_current))
-            elif not is_free:
+            elif not is_free and node.number not in reached:
                 inner.append(node.number)
         leaves.sort(
             key=lambda leaf: (
@@ -203,19 +203,22 @@ class FoundExtents:
         lacks_nodes = bool(tree.gaps) or tree.hides_leaves
         leaves, inner = await self._candidates(inode.number, inode.stamp, tree.nodes) if lacks_nodes else ([], [])
         lost_nodes = sum(gap.level >= 0 for gap in tree.gaps) + len(inner) * any(gap.level > 1 for gap in tree.gaps)
-        lacking = inode.blocks - 1 - len(parts.meta) - lost_nodes - sum(item[2] for item in tree.items)
+        lacking = inode.blocks - parts.blocks - lost_nodes
         mapped = merged([(logical, logical + count) for logical, _, count in tree.items])
         spans: list[Range] = []
         added: list[Extent] = []
         lost: list[Range] = []
         unproven: list[Extent] = []
         old = await self._old_leaves(parts)
+        # An outdated index node lacks these leaves, and the lost ones to which it leads may have been freed.
+        in_use = {leaf.number for leaf in leaves if leaf.is_current}
         for leaf in [*leaves, *old]:
             first, end = leaf.span
             gap = next((gap for gap in tree.gaps if gap.first <= first and end <= gap.end), None)
             is_hidden = tree.hides_leaves and not leaf.is_free
             is_wanted = is_hidden if gap is None else gap.level > 0 or leaf.number == gap.error.number
-            if lacking > 0 and is_wanted and not overlaps(first, end, spans) and not overlaps(first, end, mapped):
+            is_wanted = (is_wanted and lacking > 0) or (leaf.number in in_use and lacking + lost_nodes > 0)
+            if is_wanted and not overlaps(first, end, spans) and not overlaps(first, end, mapped):
                 kept, refused = await self._take(inode.number, leaf, parts.family)
                 unproven += [] if leaf.is_current else kept
                 insort(spans, leaf.span)
@@ -254,7 +257,7 @@ class FoundExtents:
         leaves: list[Candidate] = []
         for at, image in self._history.newest(fmt.EXTENT_NODE, number, parts.inode.formal).items():
             with suppress(BlockDamaged):
-                node = _node(await self._history.read(image), number, self._survey.blocks.end)
+                node = decode_node(await self._history.read(image), number, self._survey.blocks.end)
                 if at in wanted and not node.level:
                     is_last = self._history.is_last(image)
                     leaves.append(

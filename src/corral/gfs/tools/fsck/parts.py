@@ -63,9 +63,14 @@ class Parts:
         return bool(self.damage or self.tree.gaps or self.tree.misplaced or self.tree.hides_leaves)
 
     @property
+    def blocks(self) -> int:
+        """The number of its readable blocks, with its dinode."""
+        return 1 + len(self.meta) + sum(item[2] for item in self.tree.items)
+
+    @property
     def is_whole(self) -> bool:
         """True if it has as many blocks as its dinode counts."""
-        return not self.is_torn and self.inode.blocks == 1 + len(self.meta) + sum(item[2] for item in self.tree.items)
+        return not self.is_torn and self.inode.blocks == self.blocks
 
     @property
     def family(self) -> tuple[int, int]:
@@ -100,6 +105,7 @@ class Reader:
         self._blocks: Final = blocks
         self._claims: Final = claims
         self._small: Final[dict[int, tuple[bytearray, Inode]]] = {}  # The walk reads each directory twice.
+        self.stale: Final[set[tuple[int, int]]] = set()  # Each pair is an index node and a child that it has given up.
 
     async def _read(self, number: int, kind: int, owner: int) -> bytearray:
         if not self._claims.covers(number):
@@ -134,7 +140,7 @@ class Reader:
                 fill(tree.items, extent)
             tree.items = [extent for extent in tree.items if self._is_inside(tree, number, extent)]
             if inode.extents.root.level > 1 and not tree.gaps:
-                tree.hides_leaves = inode.blocks > 1 + len(parts.meta) + sum(item[2] for item in tree.items)
+                tree.hides_leaves = tree.hides_leaves or inode.blocks > parts.blocks
         return parts
 
     def _is_inside(self, tree: Tree, number: int, extent: Extent) -> bool:
@@ -187,6 +193,9 @@ class Reader:
         for index, child in enumerate(children):
             low, high = max(first, starts[index]), min(end, starts[index + 1])
             if child.number in tree.strays:
+                continue
+            if (node.number, child.number) in self.stale:
+                tree.hides_leaves = True
                 continue
             try:
                 if child.number in tree.nodes:

@@ -12,7 +12,7 @@ from corral.gfs.disk.extentnode import MARK
 from corral.gfs.disk.format import BLOCK, DINODE_STATE, FREE, UNLINKED, USED
 from corral.gfs.locking.glock import INODE, Glock
 from corral.gfs.tools.fsck.blocks import changed_at, corrected, kind_of, number_of, owner_of
-from corral.gfs.tools.fsck.claims import merged, overlaps, ranges_in, select
+from corral.gfs.tools.fsck.claims import Range, merged, overlaps, ranges_in, select
 from corral.gfs.tools.fsck.conflicts import claimants
 from corral.gfs.tools.fsck.evidence.history import History
 from corral.gfs.tools.fsck.groups import Groups
@@ -81,10 +81,10 @@ class Found:
             (self.leaves if kind == fmt.LEAF else self.nodes).setdefault(owner_of(block), []).append(number)
 
 
-async def _suspects(survey: Survey, groups: Groups) -> set[int]:
+async def _suspects(survey: Survey, groups: Groups, disputes: set[Range]) -> set[int]:
     """Returns the files that may be outdated: those from a journal, and those that a bitmap or a file contradicts."""
     suspects = set(filter(survey.is_entered, (survey.blocks.lost | survey.guessed) - survey.reserved))
-    disputed = list(survey.claims.contested)
+    disputed = [*survey.claims.contested, *disputes]
     for index in groups.differing():
         disputed += await groups.misrecorded(index)
     if disputed:
@@ -92,12 +92,12 @@ async def _suspects(survey: Survey, groups: Groups) -> set[int]:
     return suspects
 
 
-async def _hidden_dinodes(survey: Survey, groups: Groups, history: History) -> list[int]:
-    """Returns the dinodes in the extents of files that may have freed these blocks. Reserved space may still have an
-    earlier dinode, which does not count. Nor does one that a guest can have forged."""
+async def _hidden(survey: Survey, groups: Groups, history: History, suspects: set[int]) -> dict[int, bytes]:
+    """Returns the dinodes and extent nodes in the extents of files that may have freed these blocks. Reserved space may
+    still have an earlier one, which does not count. Nor does one that a guest can have forged."""
     blocks, indexes = survey.blocks, {*groups.differing(), *groups.doubted}
-    hidden: set[int] = set()
-    for owner in sorted(await _suspects(survey, groups)):
+    hidden: dict[int, bytes] = {}
+    for owner in sorted(suspects):
         parts = await survey.reader.parts(owner)
         written = merged([range_of(each) for each in parts.tree.items if not each[1] & MARK])
         ranges = [each for each in map(range_of, parts.tree.items) if survey.claims.index_of(each[0]) in indexes]
@@ -105,14 +105,14 @@ async def _hidden_dinodes(survey: Survey, groups: Groups, history: History) -> l
         for at in range(0, len(runs), PIECES):
             survey.progress("blocks of an outdated file", at, len(runs))
             for number, kind, block in await _metadata_of(blocks.device, runs[at : at + PIECES]):
-                if kind != fmt.DINODE or survey.is_entered(number):
+                if kind not in (fmt.DINODE, fmt.EXTENT_NODE) or survey.is_entered(number):
                     continue
                 has_replaced_data = overlaps(number, number + 1, written) and number not in survey.replayed
-                is_later = has_replaced_data or changed_at(block) > parts.inode.ctime_ns
+                is_later = has_replaced_data or (kind == fmt.DINODE and changed_at(block) > parts.inode.ctime_ns)
                 is_genuine = fmt.fsid_of(block) == blocks.fsid or await history.has_copy(block)
-                if (is_later and is_genuine) or await groups.vouches_for(number):
-                    hidden.add(number)
-    return sorted(hidden)
+                if (is_later and is_genuine) or (kind == fmt.DINODE and await groups.vouches_for(number)):
+                    hidden[number] = block
+    return hidden
 
 
 async def unclaimed_runs(
@@ -142,13 +142,20 @@ async def unclaimed_runs(
             yield batch
 
 
-async def scan(survey: Survey, groups: Groups, history: History, is_empty: Callable[[int, int], bool]) -> Found:
+async def scan(
+    survey: Survey, groups: Groups, history: History, is_empty: Callable[[int, int], bool], disputes: set[Range]
+) -> Found:
+    """The files with blocks in `disputes` are searched too, because an earlier search has missed leaves."""
     found, blocks = Found(), survey.blocks
     async for runs in unclaimed_runs(survey, groups, is_empty):
         for number, _, block in await _metadata_of(blocks.device, runs):
             if blocks.is_ours(block) and number not in blocks.pending and survey.is_unclaimed(number):
                 found.add(number, block)
-    found.dinodes.extend(await _hidden_dinodes(survey, groups, history))
+    hidden = await _hidden(survey, groups, history, await _suspects(survey, groups, disputes))
+    for number, block in sorted(hidden.items()):
+        found.add(number, block)
+        if kind_of(block) == fmt.EXTENT_NODE:
+            survey.covered.add(number)
     for number, image in sorted(blocks.pending.items()):
         if survey.is_unclaimed(number):
             found.add(number, image)

@@ -82,6 +82,7 @@ class Survey:
         self.given_up: Final[set[int]] = set()  # The loss of these dinodes has been reported.
         self.lacks_leaves = False  # The search has not found all leaves to which a damaged index node has led.
         self.torn: Final[list[Parts]] = []  # These files have lost nodes of their trees.
+        self.indexed: Final[dict[int, int]] = {}  # Each file with index nodes has the count of blocks from its dinode.
         self.rebuilt: Final[dict[int, str]] = {}  # Each dinode that fsck has made has the text of its finding.
         self.is_suspect = False  # Something is lost or outdated, so there may be more to find.
         self.directories: Final[dict[int, dict[bytes, Name]]] = {}
@@ -215,6 +216,8 @@ class Survey:
             self.allow(fmt.EXTENDED_ATTRIBUTES, f"inode {number} has extended attributes")
         if parts.attributes_lost is not None:
             await self._remove_attributes(parts, parts.attributes_lost)
+        if inode.extents is not None and inode.extents.root.level > 1:
+            self.indexed[number] = inode.blocks
         if parts.is_torn:
             self.is_suspect = True
             if not inode.is_directory:

@@ -3,6 +3,7 @@
 GFS-100  A repair writes nothing but its mark before a check of its result has found no error.
 """
 
+from collections.abc import Sized
 from typing import Final, NamedTuple, final
 
 from corral.base.world import World
@@ -17,6 +18,7 @@ from corral.gfs.tools.fsck import formals
 from corral.gfs.tools.fsck.adopt import Adoption, enter_unlinked
 from corral.gfs.tools.fsck.blocks import Blocks
 from corral.gfs.tools.fsck.claims import Range
+from corral.gfs.tools.fsck.evidence.freednodes import stale_entries
 from corral.gfs.tools.fsck.evidence.history import History
 from corral.gfs.tools.fsck.evidence.lostcommits import doubt_freed, removed_dinodes
 from corral.gfs.tools.fsck.evidence.lostwrites import LostWrites, give_up_images
@@ -77,6 +79,8 @@ class Repair:
         self.rings_found: dict[int, Ring] = {}  # These are the journals before the repair.
         self.is_overwritten = False
         self._contradicted: Final[set[int]] = set()  # Only files that a search has found contradict these groups.
+        self._disputes: Final[set[Range]] = set()  # The files with these blocks may hide missing leaves.
+        self._stale: Final[set[tuple[int, int]]] = set()  # These entries of index nodes lead to freed nodes.
 
     def _survey(self, overlay: Overlay, pending: dict[int, bytes], prefix: str) -> Survey:
         means = self._means
@@ -162,6 +166,7 @@ class Repair:
     async def _walk(self, journals: Journals, history: History, prefix: str, *, is_first: bool) -> _Walked:
         survey = self._survey(self.repaired, dict(journals.pending), prefix)
         survey.replayed = set(self.replayed.numbers()) if is_first else set()
+        survey.reader.stale.update(self._stale if is_first else ())
         system = System(survey)
         await system.find()
         counted = system.statfs()
@@ -215,15 +220,27 @@ class Repair:
         survey, system, groups, walk, settlement = walked
         if not groups.may_hide_files():
             return bytearray()
-        found = await scan(survey, groups, history, self._is_empty)
+        found = await scan(survey, groups, history, self._is_empty, self._disputes)
         root_formal = await system.planned_root() if any(not each.directory for each in survey.missing) else 0
         adoption = Adoption(survey, groups, walk, history, found, root_formal)
         await adoption.run()
         await settlement.quotas.take_found(found.quotas)
         return adoption.orphans
 
+    async def _learn(self, survey: Survey, groups: Groups) -> bool:
+        """Keeps the evidence of outdated blocks for the next search. Returns whether any of it is new."""
+        evidence: list[Sized] = [self._contradicted, self._stale, self._disputes]
+        known = sum(map(len, evidence))
+        self._contradicted.update(await groups.contradicted())
+        self._stale.update(await stale_entries(survey, groups))
+        if survey.lacks_leaves:
+            self._disputes.update(survey.claims.contested, [(at, at + 1) for at in survey.covered])
+            unrecorded = [survey.claims.groups[index] for index in groups.damaged]
+            self._disputes.update((first, first + count) for _, first, count in unrecorded)
+        return sum(map(len, evidence)) > known
+
     async def _find_files(self, journals: Journals, prefix: str, *, is_first: bool) -> tuple[_Walked, bytearray]:
-        """A found file can show that a bitmap is outdated. That group may hide more files, so the search repeats."""
+        """A search can show that a bitmap, an index node or a file is outdated. That may hide more, so it repeats."""
         count, overlay = self.findings.count, self.replayed if is_first else self.repaired
         history = History(Device(self._means.world, overlay), self.superblock, journals)
         if not is_first:
@@ -232,11 +249,10 @@ class Repair:
         while True:
             walked = await self._first_walk(journals, history)
             orphans = await self._adopt(walked, history)
-            if self._contradicted.issuperset(contradicted := await walked.groups.contradicted()):
+            if not await self._learn(walked.survey, walked.groups):
                 await doubt_freed(walked.survey, history, self._survey(self.replayed, {}, ""), journals.damaged)
                 await give_up_images(walked.survey, history)
                 return walked, orphans
-            self._contradicted.update(contradicted)
             self._begin_again(journals, count)
 
     async def _pass(self, journals: Journals, before: int, prefix: str, *, is_first: bool) -> None:

@@ -136,10 +136,14 @@ class History:
         images = [each for each in self.images(fmt.DINODE, number_of(dinode)) if each.formal == formal_of(dinode)]
         return any(overlaps(each.address, each.address + 1, self._written[each.slot]) for each in images)
 
-    async def has_copy(self, dinode: bytes) -> bool:
-        """Returns whether a commit has exactly this version of a dinode."""
-        images = self.images(fmt.DINODE, number_of(dinode)) if self.knows(dinode) else []
-        return dinode in [await self.read(each) for each in images if each.generation == generation_of(dinode)]
+    async def has_copy(self, block: bytes) -> bool:
+        """Returns whether a commit has exactly this version of a dinode or an extent node."""
+        if kind_of(block) == fmt.DINODE:
+            images = self.images(fmt.DINODE, number_of(block)) if self.knows(block) else []
+        else:
+            images = self.images(fmt.EXTENT_NODE, owner_of(block))
+        version = number_of(block), generation_of(block)
+        return block in [await self.read(each) for each in images if (each.number, each.generation) == version]
 
     def complete_since(self, dinode: bytes) -> int:
         """Returns the earliest generation of a dinode from which on the journals have all commits of its file."""
