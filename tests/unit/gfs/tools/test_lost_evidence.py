@@ -283,3 +283,23 @@ def test_the_leaves_below_a_lost_node_are_searched_beyond_the_damaged_group(monk
     m.run(m.fs.destroy())
     lost = dict.fromkeys([last, *owned(m.disk.content, number)], fmt.ZERO_BLOCK)
     assert content in repaired(m, old | lost).values()
+
+
+def test_a_dinode_that_only_a_damaged_journal_has_is_in_doubt() -> None:
+    """The next owner of its blocks is lost, so no file contradicts it."""
+    m = Mounted(4096)
+    m.touch("next")
+    m.write("room", bytes(100 * BLOCK))
+    fill(m, "ballast")
+    m.truncate("room", 0)
+    m.remount()
+    m.touch("shrunk")
+    m.sync()
+    m.write("shrunk", bytes(60 * BLOCK))
+    journal, lost = torn_journal(m), [number_of(m, "shrunk"), number_of(m, "next")]
+    m.truncate("shrunk", 0)
+    m.remount()
+    m.write("next", b"B" * 80 * BLOCK)
+    m.run(m.fs.destroy())
+    files = repaired(m, journal | dict.fromkeys(lost, fmt.ZERO_BLOCK))
+    assert [path for path in files if b"B" in (files[path] or b"")] == [f"/lost+found/#{lost[0]}"], "GFS-144"

@@ -45,6 +45,15 @@ async def doubt_freed(survey: Survey, history: History, placed: Survey, damaged:
             survey.guess(parts.inode.number, [extent for extent in extents if overlaps(*range_of(extent), later)])
 
 
+async def doubt_restored(survey: Survey, groups: Groups) -> None:
+    """Doubts the files whose dinodes only a damaged journal has, unless the bitmaps and the totals confirm all claims.
+    A lost commit may have given their blocks to a file that is lost too."""
+    restored = survey.blocks.lost - survey.blocks.proposed - survey.reserved
+    if restored and (groups.differing() or groups.claimed() != groups.counted):
+        for number in filter(survey.is_entered, sorted(restored)):
+            survey.guess(number, (await survey.reader.parts(number)).tree.items)
+
+
 async def removed_dinodes(survey: Survey, groups: Groups) -> set[int]:
     """Returns the dinodes that only a damaged journal has, and whose blocks a later file uses for data. Their removal
     is lost, unless a trusted bitmap still records them."""
