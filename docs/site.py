@@ -20,7 +20,7 @@ OBJECTS = {
     "corral.client.groups.group.Group": "me, members, quorate, send, post, leave",
     "corral.client.events.Channel": "publish, clear, subscribe",
 }
-SOURCE = re.compile(r"(\]\((?!\w+:)[^)#\s]+\.(?:py|c|txt|toml|json))(?=[)#])")
+SOURCE = re.compile(r"(\]\((?!\w+:)[^)#\s]+\.(?:py|c|h|txt|toml|json))(?=[)#])")
 
 
 def on_files(files: Files, config: MkDocsConfig) -> Files:
