@@ -198,4 +198,5 @@ def test_other_requests_arrive_while_the_disk_hangs(tmp_path, flags):
             rig.send(unique, (p.READ, p.GETATTR)[unique % 2])
             assert rig.take() == unique
         lun.latency_ns = 0
+        until(lambda: not any(rig.rows[:-2]), "all slots to become free")
         assert sorted(rig.reply()[0] for _ in range(400)) == list(range(1, 401))

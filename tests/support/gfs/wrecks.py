@@ -140,7 +140,7 @@ class Wreck:
 
     def is_outdated(self, number: int) -> bool:
         """Returns whether a damaged block looks sound, at least after the correction of one bit."""
-        block = self._unflipped(number)
+        block = bytearray(self._unflipped(number))
         return self.damaged.get(number) in OUTDATED and fmt.belongs(block, number, fmt.fsid_of(block))
 
     def is_twin(self, number: int) -> bool:

@@ -6,6 +6,7 @@ import select
 import socket
 import struct
 from array import array
+from contextlib import suppress
 
 import pytest
 
@@ -19,6 +20,7 @@ from corral.ipc.page import marked
 
 FILE, HANDLE, MARK, BLOCKS = 7, 5, 3, 400
 DATA = 128 << 10
+SNDBUFFORCE = 32
 
 
 class Rig:
@@ -30,6 +32,8 @@ class Rig:
         self.kernel, fuse = map(stack.enter_context, socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET))
         self.kernel.settimeout(60)
         fuse.setblocking(False)
+        with suppress(PermissionError):  # Unlike /dev/fuse, a full socket refuses replies. Only root sends hundreds.
+            fuse.setsockopt(socket.SOL_SOCKET, SNDBUFFORCE, 8 << 20)
         disk, self.requests, self.news = os.open(path, flags), *(os.eventfd(0, os.EFD_NONBLOCK) for _ in range(2))
         for fd in (disk, self.requests, self.news):
             stack.callback(os.close, fd)

@@ -309,6 +309,7 @@ class Direct:
         try:
             if not grant.is_active:
                 return False
+            grant.pages_read(piece.offset, piece.upto)  # Each of its parts counts as read during the drop (FUSE-40).
             dropped = self._content.drop_read_pages(inode, pages, piece.offset, piece.upto)
         finally:
             volume.drop(inode, EX)
