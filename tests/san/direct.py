@@ -35,6 +35,7 @@ class Image:
         self.report = self.rig.directory / name
         self.report.touch()
         served = self.served()
+        self.rig.run(HOST, f"sync {mountpoint(1)} || true")  # It may report the loss of an earlier scenario (FUSE-35).
         self.rig.run(HOST, f"truncate --size {BLOCKS * STRIDE} {self.path}; sync {self.path} {mountpoint(1)}")
         self.rig.run(HOST, f"/usr/bin/python3 -I -S /etc/rig/blocks.py {self.path} /rig/{name} &")
         self.wait_working()
