@@ -176,6 +176,15 @@ class GraceKeeper:
         if self._is_running:  # Otherwise the next round sends it.
             self._to(self._others, Release(id))
 
+    def release_inherited(self, id: int) -> None:
+        """Releases the grace `id`, and every other one of the process that has made it. That process has released its
+        earlier grace just before it left, and the round of its leave may have dropped that message."""
+        kept = self._graces.kept
+        for grace in list(kept.values()):
+            if id in kept and grace.id != id and grace.owner == kept[id].owner != self._me:
+                self.release(grace.id)
+        self.release(id)
+
     # --- the table ---------------------------------------------------------------------------------------------------
 
     def _add(self, grace: Grace) -> None:

@@ -166,7 +166,7 @@ class Restarting:
             raise GraceLost(f"a lock cannot be taken again ({error})") if isinstance(error, OSError) else error
         if self._world.now() >= state.deadline or not done:
             raise GraceLost("its grace time has ended")
-        keeper.release(state.grace)
+        keeper.release_inherited(state.grace)
 
     async def _replace(self, state: RestartState, consume: Callable[[], None]) -> None:
         by_file: dict[int, list[HeldLock]] = {}
