@@ -101,11 +101,13 @@ class Image:
 
 
 def killed_on_a_slow_disk(stage: Stage) -> None:
-    """The mount is killed while the array holds its writes. They land before the replay."""
-    image = Image(stage)
+    """The mount is killed while the array holds its writes. They land before the replay. LIO aborts only if the victim
+    holds the reservation, so the mount is killed twice: after the first time, the other node is the holder."""
     stage.writers.stop()
-    stage.notes.append(held.kill_mount(stage, HOST))
-    image.check_unchanged(image.take_over())
+    for _ in range(2):
+        image = Image(stage)
+        stage.notes.append(held.kill_mount(stage, HOST))
+        image.check_unchanged(image.take_over())
     stage.writers.resume()
 
 

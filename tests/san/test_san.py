@@ -21,7 +21,14 @@ CHOSEN = {
         "three/paths-lost/alone",
         "three/keys-lost/fence",
     ),
-    "second": ("two/rebooted", "two/grow", "two/cuts", "two/frozen-30/alone", "two/last-alone"),
+    "second": (
+        "two/rebooted",
+        "two/grow",
+        "two/direct-killed-slow",
+        "two/cuts",
+        "two/frozen-30/alone",
+        "two/last-alone",
+    ),
     "third": ("platforms/health", "platforms/host-lost"),
 }
 LAST = {SCENARIOS[name].setup: name for names in CHOSEN.values() for name in names}

@@ -19,6 +19,7 @@ SCSI_TYPES = {1: 1, 2: 3, 3: 5, 4: 6, 5: 7, 6: 8}  # by the number in the ioctls
 REGISTRANTS_ONLY, ALL_REGISTRANTS = 3, 5
 REGISTER, RESERVE, PREEMPT_ABORT, CLEAR = 0x401870C8, 0x401070C9, 0x401870CC, 0x401070CD
 READ_KEYS, READ_RESERVATION, SG_IO = 0xC01070CE, 0x801070CF, 0x2285
+SG_SCSI_RESET = 0x2284
 NVME_ID, NVME_ADMIN, NVME_IO = 0x4E40, 0xC0484E41, 0xC0484E43
 
 
@@ -45,11 +46,12 @@ def require(condition, code=None):
 class Lun:
     """A unit. A login is one path of a SCSI host, or a whole NVMe host. `lacks` may contain "reservations", "aptpl",
     "all registrants", "abort", "enforcement", "extended report", "whole length" (as LIO before 2018) and "do not
-    retry" (as SPDK)."""
+    retry" (as SPDK). `held` has the login of each write that the unit has accepted and not finished."""
 
-    def __init__(self, serial=1, *, nvme=False, lacks=()):
-        self.nvme, self.lacks = nvme, set(lacks)
-        self.identifier = bytes.fromhex("6001405" + f"{serial:025x}")
+    def __init__(self, serial=1, *, nvme=False, lacks=(), is_lio=True):
+        self.nvme, self.lacks, self.is_lio = nvme, set(lacks), is_lio
+        self.identifier = bytes.fromhex(("6001405" if is_lio else "600a098") + f"{serial:025x}")
+        self.held = []
         self.name = f"{'eui' if nvme else 'naa'}.{self.identifier.hex()}"
         self.keys, self.kind, self.holder, self.generation = {}, 0, None, 0
         self.attentions = {}  # their number, by login
@@ -90,6 +92,8 @@ class Lun:
     def preempt(self, login, key, victim, kind):
         require("abort" not in self.lacks and kind in SCSI_TYPES, 0x24)
         require(self.keys.get(login) == key and victim in self.keys.values())
+        # LIO labels each command with the key of the holder.
+        self.held = [each for each in self.held if self.keys.get(self.holder if self.is_lio else each) != victim]
         if self.kind not in (0, ALL_REGISTRANTS) and self.keys[self.holder] == victim:
             self.kind, self.holder = kind, login
         for other in [other for other, each in self.keys.items() if each == victim and other != login]:
@@ -101,6 +105,10 @@ class Lun:
         for other in list(self.keys):
             self.set_key(other, 0)
             self.attentions[other] = self.attentions.get(other, 0) + (other != login)
+
+    def reset(self):
+        self.held = []
+        self.attentions = {login: count + 1 for login, count in self.attentions.items()}
 
     def write(self, login):
         if self.kind and login not in self.keys and "enforcement" not in self.lacks:
@@ -170,6 +178,10 @@ class Path:
                 return self._status(lambda: self._read(request, argument))
             if request == SG_IO:
                 return self._sg_io(argument)
+            if request == SG_SCSI_RESET:
+                assert argument == struct.pack("=i", 0x101), "a failed reset would go on to the target and the adapter"
+                self.lun.reset()
+                return 0
         raise OSError(errno.EINVAL, "no such ioctl")
 
     def _has_attention(self):

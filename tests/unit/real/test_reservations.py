@@ -42,6 +42,34 @@ async def unknown_outcome(command):
     return caught.value
 
 
+async def abort_beside_held_writes(unit, path, disk):
+    """This host holds the reservation. The unit has accepted writes of the victim and of a third host."""
+    await unit.register(path, 1)
+    await unit.reserve(path, 1)
+    disk.lun.keys |= {"victim": 2, "third": 3}
+    disk.lun.held = ["victim", "third"]
+    await unit.preempt(path, 1, 2, ALL)
+    return disk.lun.held
+
+
+@kernels
+@pytest.mark.parametrize(("is_lio", "left"), [(True, []), (False, ["third"])])
+def test_an_abort_ends_the_writes_of_its_victim_and_only_lio_is_reset(tmp_path, modern, is_lio, left):
+    assert on_unit(tmp_path, Lun(is_lio=is_lio), abort_beside_held_writes, modern=modern) == left
+
+
+def test_an_abort_is_not_confirmed_if_the_reset_fails(tmp_path):
+    def fail_reset(request):
+        if request == arrays.SG_SCSI_RESET:
+            raise OSError(errno.EIO, "Input/output error")
+
+    async def body(unit, path, disk):
+        disk.before = fail_reset
+        return await unknown_outcome(abort_beside_held_writes(unit, path, disk))
+
+    assert "LOGICAL UNIT RESET" in str(on_unit(tmp_path, Lun(), body))
+
+
 def test_units_are_found_below_volumes_and_by_name(tmp_path):
     host, first, second = Host(tmp_path), Lun(1), Lun(2, nvme=True)
     host.multipath(first)

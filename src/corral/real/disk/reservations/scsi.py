@@ -30,9 +30,13 @@ _FROM_DEVICE: Final = -3
 _TIMEOUT_MS: Final = 30_000  # The kernel uses this timeout for the other commands. A timeout starts its error recovery.
 _SENSE_SIZE: Final = 96
 
+SG_SCSI_RESET: Final = 0x2284
+_ONLY_THE_UNIT: Final = struct.pack("=i", 0x101)  # SG_SCSI_RESET_DEVICE with SG_SCSI_RESET_NO_ESCALATE
+
 _TEST_UNIT_READY: Final = bytes(6)
 _INQUIRY: Final = 0x12
 _IDENTIFICATION_PAGE: Final = 0x83
+_IDENTIFICATION_SIZE: Final = 255  # Every unit accepts this length, and LIO lists its own identifiers first.
 _PERSISTENT_RESERVE_IN: Final = 0x5E
 _READ_KEYS: Final = 0
 _READ_RESERVATION: Final = 1
@@ -67,6 +71,12 @@ def designators(page: bytes) -> set[tuple[int, bytes]]:
     return found
 
 
+def _is_lio(page: bytes) -> bool:
+    """Returns whether a Device Identification page has the company number or the vendor name of LIO. Appliances that
+    are built on LIO usually change only the name."""
+    return any(value.hex().startswith("6001405") or value.startswith(b"LIO-ORG") for _, value in designators(page))
+
+
 @final
 class ScsiCommands(Commands):
     def identification(self, size: int) -> bytes:
@@ -79,6 +89,21 @@ class ScsiCommands(Commands):
         if not types & 0xA0:
             raise Unsupported(f"{self._path} has no type of reservation that lets all registered hosts write")
         return Capabilities(persistent=bool(data[2] & 1), all_registrants=bool(types & 0x80))
+
+    def preempt(self, key: int, victim: int, reservation: Reservation) -> None:
+        """LIO labels every command with the key of the reservation's holder (`target_scsi3_pr_reservation_check`), so
+        it finds no command of any other victim to abort. A LOGICAL UNIT RESET waits for the commands of all hosts."""
+        needs_reset = _is_lio(self.identification(_IDENTIFICATION_SIZE))
+        super().preempt(key, victim, reservation)
+        if needs_reset:
+            self._reset()
+
+    def _reset(self) -> None:
+        try:
+            self._device.ioctl(SG_SCSI_RESET, bytearray(_ONLY_THE_UNIT))
+        except OSError as error:
+            cause = f"LOGICAL UNIT RESET failed on {self._path} ({error.strerror})"
+            raise OSError(EIO, f"{cause}: check the path and the log of the target") from None
 
     def _send(self, change: Change) -> None:
         number, argument = _ioctl_of(change)
