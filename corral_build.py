@@ -106,6 +106,7 @@ COMPILED = (
     "corral/gfs/disk/rgrp.py",
     "corral/gfs/disk/xattrs.py",
     "corral/gfs/space/families.py",
+    "corral/gfs/space/fullgroups.py",
     "corral/gfs/cache/grants.py",
     "corral/gfs/cache/groups.py",
     "corral/gfs/ops/glimpses.py",

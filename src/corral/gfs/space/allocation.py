@@ -4,9 +4,7 @@ Each slot fills the resource groups in an order of its own (`placement.py`), so 
 Large files leave a margin in each group until they have passed through all. Otherwise the last percent of a small
 filesystem would lie in one group, which all nodes would pass back and forth.
 
-A new mount does not know which groups are full. A search that has met several full ones skips ahead, by
-samples and bisection. The skipped groups are counted in the background, and the next search returns to any with room.
-A search fails only after it has examined every group.
+A search begins behind the groups that are probably full (`fullgroups.py`), and fails only after it has examined all.
 
 Blocks taken or freed are journaled and counted in the same step. A freed block is given out again only after the commit
 that freed it is durable (GFS-5). With quotas, a step gets a ticket before its groups, and `HeldGroups.done` charges it.
@@ -14,18 +12,16 @@ that freed it is durable (GFS-5). With quotas, a step gets a ticket before its g
 
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
 from errno import EDQUOT, EIO, ENOSPC
 from typing import Final, final
 
-from corral.base.errors import ClusterError
 from corral.gfs.cache.inode import Inode
 from corral.gfs.disk.format import CLUSTER, BlockDamaged
 from corral.gfs.disk.meta import Meta
 from corral.gfs.disk.rgrp import WINDOW, Rgrp
 from corral.gfs.locking.glock import EX, SH
 from corral.gfs.space.aside import Aside, Wish
-from corral.gfs.space.placement import GroupOrder, sample
+from corral.gfs.space.fullgroups import FullGroups
 from corral.gfs.space.quota.admission import NO_INTENTS, Admission
 from corral.gfs.space.quota.table import Table
 from corral.gfs.space.quota.tickets import Intent, Ticket
@@ -34,8 +30,6 @@ from corral.gfs.volume import Volume
 
 NO_ROOM: Final = (ENOSPC, EDQUOT)  # A step that needs blocks fails with one of these errors.
 RUN_TRIES: Final = 8  # groups that one search for a long run examines
-MISSES_MAX: Final = 8  # A search tries to skip ahead after so many groups that were full or nearly full.
-SAMPLES: Final = 8  # One such try examines so many groups of the slot's own share, and as many of the others.
 MARGIN_SHARE: Final = 64  # A long run of data leaves one in so many blocks of a small group free at first.
 LONG: Final = 64  # blocks
 BITMAPS_MAX: Final = 1024  # bitmaps in memory, besides those in use or changed: 12 MB, for 62 GiB of the disk
@@ -51,12 +45,7 @@ class Allocation:
         self.totals: Final = totals
         self.quotas: Final = Admission(volume, Table(volume, self._space))
         self.freed: Callable[[Rgrp, int, int], None] | None = None  # This is called for each durable release.
-        self._order = GroupOrder(0, 1, 0)
-        self._full = 0  # number of groups at the start of this order that the last search has passed
-        self._windowless = 0  # So many groups at the start of this order have no free window.
-        self._misses = 0  # Searches have fetched so many groups in a row that were full or nearly full.
-        self._samples = 0  # Each try to skip ahead takes other samples.
-        self._skipped: int | None = None  # The count in the background continues at this place, while it runs.
+        self._full: Final = FullGroups(volume, self.count, self.hold_sound)
         self._loaded: OrderedDict[int, Rgrp] = OrderedDict()  # by index; the group to be examined next comes first
         self._bitmaps = 0  # This is the sum over these groups.
 
@@ -101,10 +90,10 @@ class Allocation:
 
     async def load_for_taking(self, blocks: int) -> None:
         """Loads the next groups together, for a caller that will take so many blocks. It holds no group."""
-        rgrps, order = self.volume.rgrps, self._current_order()
+        rgrps, order = self.volume.rgrps, self._full.order()
         wanted: list[Rgrp] = []
         bitmaps = 0
-        for place in range(self._full + 1, order.count):
+        for place in range(self._full.passed + 1, order.count):
             rgrp = rgrps[order.group_at(place)]
             is_full = rgrp.counted and rgrp.available < CLUSTER
             blocks -= 0 if is_full else rgrp.blocks
@@ -220,13 +209,14 @@ class Allocation:
                 if rgrp.counted and rgrp.available < need:
                     await volume.yielder.step()
                     continue
-                is_new = rgrp.glock.state != EX and not rgrp.data0 <= goal < rgrp.data0 + rgrp.blocks
-                if is_new and self._misses >= MISSES_MAX and (ahead := await self._hold_ahead(need)) is not None:
+                # The group of the goal comes out of turn, so it shows nothing about the groups that follow.
+                is_new = rgrp.glock.state != EX and not rgrp.contains(goal)
+                if is_new and self._full.should_skip and (ahead := await self._full.skip(need)) is not None:
                     return HeldGroups(volume, self, [ahead], inode)
                 if not await self.hold_sound(rgrp):
                     continue
                 if is_new:
-                    self._misses = self._misses + 1 if rgrp.free < need or rgrp.free < CLUSTER else 0
+                    self._full.fetched(rgrp, need)
                 if rgrp.available >= need:
                     return HeldGroups(volume, self, [rgrp], inode)
                 volume.locks.drop(rgrp.glock, EX)
@@ -286,67 +276,12 @@ class Allocation:
                 volume.locks.drop(rgrp.glock, EX)
             tries -= 1
             if not tries:
-                if rgrp.available < need and (ahead := await self._hold_ahead(need)) is not None:
+                if rgrp.available < need and (ahead := await self._full.skip(need)) is not None:
                     if ahead.has_run(count):
                         return ahead
                     volume.locks.drop(ahead.glock, EX)
                 break
         return None
-
-    async def _hold_ahead(self, need: int) -> Rgrp | None:
-        """Holds a group with `need` free blocks that follows a full one, later in the order. The next search begins
-        there. Returns None if the samples show no such group."""
-        volume, order = self.volume, self._current_order()
-        start, self._misses = self._full, 0
-        need = max(need, CLUSTER)  # Most full groups have a few blocks left.
-        own = max(start, order.end - order.first)
-        place = await self._find_room(order, start, own, need)
-        if place < 0 and (place := await self._find_room(order, own, order.count, need)) < 0:
-            return None
-        rgrp = volume.rgrps[order.group_at(place)]
-        if not await self.hold_sound(rgrp):
-            return None
-        if rgrp.available < need:
-            volume.locks.drop(rgrp.glock, EX)
-            return None
-        if order is self._order:
-            start, self._full = min(start, self._full), place
-            if self._skipped is None:
-                volume.world.spawn(self._count_skipped(need), "gfs: count the skipped groups")
-            self._skipped = start if self._skipped is None else min(start, self._skipped)
-        return rgrp
-
-    async def _find_room(self, order: GroupOrder, first: int, end: int, need: int) -> int:
-        """Returns a place in [first, end) whose group has room, or -1. It is the first one, unless the full groups have
-        gaps."""
-        for tried in range(min(SAMPLES, end - first)):
-            self._samples += 1
-            found = sample(first, end, self._samples if tried else 0)
-            if await self._has_room(order.group_at(found), need):
-                while first < found:
-                    middle = (first + found) // 2
-                    if await self._has_room(order.group_at(middle), need):
-                        found = middle
-                    else:
-                        first = middle + 1
-                return found
-        return -1
-
-    async def _has_room(self, index: int, need: int) -> bool:
-        rgrp = self.volume.rgrps[index]
-        return await self.count(rgrp) and rgrp.available >= need
-
-    async def _count_skipped(self, need: int) -> None:
-        """Lets the next search begin at the first skipped group with room. A thin LUN has probably provided those
-        blocks already. After an error they stay unused until a search has passed through all other groups."""
-        volume = self.volume
-        with suppress(OSError, ClusterError):
-            while (place := self._skipped) is not None and place < self._full and not volume.refuses():
-                self._skipped = place + 1
-                if await self._has_room(self._order.group_at(place), need):
-                    self._full, self._windowless = min(self._full, place), min(self._windowless, place)
-                await volume.yielder.step()
-        self._skipped = None
 
     async def put_aside(self, wish: Wish) -> Aside | None:
         """Does what `put_aside_nowait` does, and waits for groups. Returns None if the next few have no such run."""
@@ -373,7 +308,7 @@ class Allocation:
 
         It takes no group that another node is filling. The rest of a window stays free, so the search for one leaves
         the share of this slot only when that is full."""
-        rgrps, order, count = self.volume.rgrps, self._current_order(), wish.count
+        rgrps, order, count = self.volume.rgrps, self._full.order(), wish.count
         for number in wish.places:
             near = rgrps.containing(number)
             if near is not None and self._is_near(near) and not near.damaged:
@@ -382,16 +317,16 @@ class Allocation:
                 if near.is_free(number, count):
                     return Aside(near, number, count)
         own = order.end - order.first
-        self._windowless = max(self._windowless, self._full)
-        while wish.skip >= 0 and self._windowless < (own if self._full < own else order.count):
-            rgrp = rgrps[order.group_at(self._windowless)]
+        self._full.windowless = max(self._full.windowless, self._full.passed)
+        while wish.skip >= 0 and self._full.windowless < (own if self._full.passed < own else order.count):
+            rgrp = rgrps[order.group_at(self._full.windowless)]
             if not rgrp.damaged:
                 if rgrp is not held and not self._is_idle(rgrp):
                     return rgrp
                 if window := rgrp.find_window():
                     return Aside(rgrp, window + wish.skip, count)
-            self._windowless += 1
-        rgrp = rgrps[order.group_at(self._full)]
+            self._full.windowless += 1
+        rgrp = rgrps[order.group_at(self._full.passed)]
         return Aside(rgrp, rgrp.find_run(count), count) if self._is_idle(rgrp) and rgrp.has_run(count) else None
 
     def _is_idle(self, rgrp: Rgrp) -> bool:
@@ -468,17 +403,17 @@ class Allocation:
         taking its lock from another node for each block would cost more than blocks that lie apart."""
         rgrps = self.volume.rgrps
         count = len(rgrps)
-        order = self._current_order()
+        order = self._full.order()
         near = rgrps.containing(goal)
         if near is not None and not near.has_margin and self._is_near(near):
             yield near
-        start = self._full
+        start = self._full.passed
         for step in range(start, start + count):
-            self._full = step % count
-            rgrp = rgrps[order.group_at(self._full)]
+            self._full.passed = step % count
+            rgrp = rgrps[order.group_at(self._full.passed)]
             rgrp.has_margin = False
             yield rgrp
-        self._full = start
+        self._full.passed = start
 
     def leave_margin(self, rgrp: Rgrp, want: int) -> int:
         """Returns how many of `want` blocks of data a held group gives. If only its margin is left then, the next
@@ -486,31 +421,19 @@ class Allocation:
         room = rgrp.available - rgrp.blocks // MARGIN_SHARE
         if not 0 < room <= want or rgrp.bitmaps > 1:
             return want
-        order, rgrp.has_margin = self._current_order(), True
-        if order.group_at(self._full) == rgrp.index:
-            self._full = (self._full + 1) % order.count
+        order, rgrp.has_margin = self._full.order(), True
+        if order.group_at(self._full.passed) == rgrp.index:
+            self._full.passed = (self._full.passed + 1) % order.count
         return room
 
     def _is_near(self, rgrp: Rgrp) -> bool:
-        order = self._current_order()
+        order = self._full.order()
         return rgrp.glock.state == EX or order.first <= rgrp.index < order.end
-
-    def _current_order(self) -> GroupOrder:
-        """Returns this slot's order of the groups. The shares change when journals or groups are added."""
-        volume, order = self.volume, self._order
-        count, slots = len(volume.rgrps), max(1, volume.superblock.journals)
-        if order.count != count or order.slots != slots:
-            order = self._order = GroupOrder(volume.slot, slots, count)
-            self._full = self._windowless = 0
-        return order
 
     def make_available(self, rgrp: Rgrp, number: int, count: int) -> None:
         """The commit that freed these blocks is durable, so they can be given out again."""
         rgrp.make_available(number, count)
-        place = self._current_order().place_of(rgrp.index)
-        self._full = min(self._full, place)
-        if count >= WINDOW:
-            self._windowless = min(self._windowless, place)
+        self._full.return_to(self._full.order().place_of(rgrp.index), for_windows=count >= WINDOW)
         if self.freed is not None:
             self.freed(rgrp, number, count)
 

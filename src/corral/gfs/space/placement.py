@@ -9,8 +9,6 @@ when that group is full. With the same stride they would go on together from gro
 from math import gcd
 from typing import Final, final
 
-GOLDEN: Final = 40503  # This is 65,536 divided by the golden ratio.
-
 
 @final
 class GroupOrder:
@@ -35,11 +33,6 @@ class GroupOrder:
         if self.first <= group < self.end:
             return group - self.first
         return self._own + ((group - self.end) % self.count * self._inverse - 1) % self._others
-
-
-def sample(first: int, end: int, number: int) -> int:
-    """Returns a place in [first, end). Number 0 gives the last one, and consecutive numbers are spread evenly."""
-    return end - 1 - ((number * GOLDEN & 0xFFFF) * (end - first) >> 16)
 
 
 def _stride(slot: int, groups: int) -> int:
