@@ -1,5 +1,6 @@
 """Requests that threads of `corral.sync` write themselves, against a lock service that the test plays (CLIENT-5)."""
 
+import fcntl
 import gc
 import os
 import queue
@@ -103,6 +104,23 @@ class Service:
     def hang_up(self) -> None:
         self.peer.shutdown(socket.SHUT_RDWR)
         self.pool.submit(lambda: list(self.space.watch())).result(PATIENCE)
+
+    def reset(self) -> None:
+        """Ends as a killed service does, with a request that it has not read."""
+        arrived, sent = threading.Event(), threading.Event()
+
+        def die(*_: object) -> None:
+            arrived.set()
+            sent.wait(PATIENCE)
+            raise ConnectionError
+
+        first, second = self.space.lock("first"), self.space.lock("second")
+        with first:
+            self._request = die
+        with second:
+            assert arrived.wait(PATIENCE)
+        sent.set()
+        list(self.space.watch())
 
     def run(self, function: Callable[[], object]) -> None:
         async def call() -> None:
@@ -221,6 +239,25 @@ def test_the_end_of_the_connection_wakes_a_thread(service: Service, end: Any, mo
     end(service)
     assert isinstance(waiting.exception(PATIENCE), LockLost)
     assert gate.descriptor.value == -1, "the number may soon belong to another file"
+
+
+def test_no_request_reaches_the_socket_that_gets_the_number_of_a_reset_connection(service: Service) -> None:
+    """The gate relies on an event loop that reports a loss before it closes the descriptor."""
+    held, end = service.space.lock("a"), service.backend._end
+    number, ended = service.backend._connection.extra("socket").fileno(), end._ended
+    here, there = socket.socketpair()
+
+    def late(reason: str) -> None:
+        other = fcntl.fcntl(here, fcntl.F_DUPFD, number)  # The program opens a socket, which gets a free number.
+        service.pool.submit(held.__exit__, None, None, None).result(PATIENCE)
+        os.close(other)
+        ended(reason)
+
+    with here, there:
+        end._ended = late
+        service.reset()
+        with pytest.raises(BlockingIOError):
+            pytest.fail(f"the other socket has received {there.recv(4096, socket.MSG_DONTWAIT)!r}")
 
 
 def test_a_lock_that_was_released_before_the_loss_is_not_lost(service: Service) -> None:
