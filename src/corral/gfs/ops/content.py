@@ -455,7 +455,10 @@ class Content:
         goal = inode.goal_data
         if last is not None and last[0] + last[2] <= first:
             goal = last[1] + last[2]
-        space = await self.allocation.space(1 + extents.insert_cost, goal or inode.number, inode)
+        need, near = 1 + extents.insert_cost, goal or inode.number
+        space = self.allocation.space_nowait(need, near, inode)
+        if space is None:
+            space = await self.allocation.space(need, near, inode)
         try:
             spare = extents.insert_cost
             number, count = space.allocate(min(want, space.rgrp.available - spare), goal)

@@ -196,6 +196,19 @@ class Allocation:
             _cancel(ticket)
             raise
 
+    def space_nowait(self, need: int, goal: int, inode: Inode) -> "HeldGroups | None":
+        """Does what `space` does if the group of `goal` can be used at once, as for most writes that extend a file.
+        Otherwise it returns None, and the caller awaits `space`."""
+        volume = self.volume
+        if volume.has_quotas or not volume.knows_size or volume.journal.full or need > volume.journal.step_max:
+            return None
+        rgrp = volume.rgrps.containing(goal)
+        if rgrp is None or not rgrp.loaded or rgrp.damaged or rgrp.has_margin or rgrp.available < need:
+            return None
+        if rgrp.glock.state != EX or not volume.locks.try_hold(rgrp.glock, EX):
+            return None
+        return HeldGroups(volume, self, [rgrp], inode)
+
     async def _space(self, need: int, goal: int, inode: Inode | None) -> "HeldGroups":
         volume = self.volume
         journal = volume.journal
