@@ -152,6 +152,7 @@ ENGINES: Final = {
     "engines.gfs.ranges": _gfs_records,
     "engines.gfs.records": _gfs_records,
     "engines.gfs.scrubs": _gfs_nodes,
+    "engines.gfs.streams": _gfs_nodes,
     "engines.gfs.thin": _gfs,
 }
 FORMER_NAMES: Final = {"lift": "recovery"}  # of bodies, in commands and in the record of the campaign
@@ -180,6 +181,7 @@ BODIES: Final[Mapping[str, Body]] = {
     "gfs.nodes": Body("engines.gfs.nodes:run", 300, 10),
     "gfs.quotas": Body("engines.gfs.quotas:run", 300, 10),
     "gfs.scrubs": Body("engines.gfs.scrubs:run", 100, 2),
+    "gfs.streams": Body("engines.gfs.streams:run", 300, 5),
     "gfs.records": Body("engines.gfs.records:run", 300, 10),
     "gfs.ranges": Body("engines.gfs.ranges:run", 300, 10),
     "gfs.deadlocks": Body("engines.gfs.deadlocks:run", 300, 10),

@@ -85,6 +85,7 @@ PLANTS: dict[str, tuple[Callable[[pytest.MonkeyPatch], Any], str]] = {
     "gfs.nodes": (gfs_plants.hand_over_nothing, "GFS-2"),
     "gfs.quotas": (quota_plants.a_run_is_never_shortened, "GFS-63"),
     "gfs.scrubs": (a_scrub_trusts_a_read_without_the_glock, "GFS-120"),
+    "gfs.streams": (gfs_plants.a_read_ahead_survives_a_change, "GFS-171"),
     "gfs.records": (gfs_plants.locks_outlive_their_open_file, "GFS-17"),
     "gfs.ranges": (gfs_plants.locks_outlive_their_open_file, "GFS-17"),
     "gfs.deadlocks": (gfs_plants.search_record_locks_once, "GFS-19"),

@@ -6,7 +6,7 @@ from corral.gfs.disk.format import BlockDamaged
 from corral.gfs.disk.superblock import MountRefused
 from corral.gfs.journal.replay import JournalDamaged
 from tests.sim.replay import explained
-from tests.support.engines.gfs import busy, crash, deadlocks, nodes, power, ranges, records, thin
+from tests.support.engines.gfs import busy, crash, deadlocks, nodes, power, ranges, records, streams, thin
 from tests.support.gfs.world import StuckError
 from tests.support.plants.gfs_plants import (
     BUSY_PLANTS,
@@ -45,6 +45,13 @@ def test_power_fails_while_mounts_work_die_and_recover(seed: int) -> None:
 def test_power_fails_while_programs_work_beside_each_other(seed: int) -> None:
     with explained("gfs.busy", seed):
         assert busy.run(seed)["operations"] > 100
+
+
+@pytest.mark.interpreted
+@pytest.mark.parametrize("seed", range(6))
+def test_a_sequential_reader_sees_every_change_that_overtakes_its_read_ahead(seed: int) -> None:
+    with explained("gfs.streams", seed):
+        assert streams.run(seed)["overtaken"] > 5
 
 
 def test_power_fails_at_every_point_while_a_thin_image_is_written() -> None:

@@ -370,6 +370,17 @@ def a_flush_is_always_enough(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Direct, "needs_only_a_flush", lambda *_: True)
 
 
+def a_read_ahead_survives_a_change(patch: pytest.MonkeyPatch) -> None:
+    """Blocks that were read before a change of their file enter the cache after it."""
+    before_change = Content.before_change
+
+    async def unnoticed(self: Content, inode: Inode, *, keeps_grant: bool = False) -> None:
+        await before_change(self, inode, keeps_grant=keeps_grant)
+        inode.content_version -= 1
+
+    patch.setattr(Content, "before_change", unnoticed)
+
+
 THIN_FIRST = 7  # This seed is short, and shows each of the THIN_PLANTS.
 # With what must catch them.
 THIN_PLANTS: dict[str, tuple[Plant, str]] = {

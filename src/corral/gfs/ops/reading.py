@@ -2,6 +2,9 @@
 
 While a grant lets direct writes pass the cache, each read goes to the device (GFS-39). It holds the glock meanwhile, so
 no block of the file moves.
+
+Invariant GFS-171: the blocks of a read-ahead enter the cache only if their file has not changed, and the mount has kept
+its glock, since the read-ahead began.
 """
 
 from errno import EISDIR
@@ -19,8 +22,8 @@ from corral.gfs.ops.kernel.sizedreads import SizedReads
 from corral.gfs.volume import Volume
 
 READ_AHEAD: Final = 256  # blocks: 1 MiB
-AHEAD_MAX: Final = 8 * READ_AHEAD  # The mount reads so many blocks ahead of a long stream,
-AHEAD_SHARE: Final = 4  # and this part of the blocks that a shorter one has read.
+AHEAD_MAX: Final = 8 * READ_AHEAD  # The mount reads at most so many blocks ahead of a sequential reader.
+AHEAD_SHARE: Final = 4  # Below that limit, it reads one block ahead for every so many that the reader has read.
 STREAM_MIN: Final = 64 << 10  # A read of so many bytes before the end of a file is probably followed by another.
 
 _NOTHING: Final[list[memoryview]] = []
