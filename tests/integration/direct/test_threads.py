@@ -188,6 +188,31 @@ def test_small_transfers_do_not_keep_a_large_one_waiting(tmp_path):
         assert (rig.take(), len(rig.threads.revoke(FILE + 301, 0, 2))) == (302, 1)
 
 
+@pytest.mark.parametrize("turns", [0, 1])
+def test_python_gets_all_errors_at_once_however_far_the_threads_are(tmp_path, turns):
+    """On a blocking descriptor, the only worker takes one turn for each 16 requests."""
+
+    def ask(count):
+        for _ in range(count):
+            rig.send(2, p.GETATTR)
+            assert rig.take() == 2
+
+    with ExitStack() as stack:
+        with slow_lun(tmp_path / "lun", BLOCKS * PAGE) as lun:  # Its end fails the transfers.
+            rig = Rig(stack, compiled_threads(), tmp_path / "lun", 40, os.O_RDWR | os.O_DIRECT, parallel=1)
+            stack.callback(rig.kernel.close)
+            lun.latency_ns, lun.most_in_flight = 600 * SECOND, 0
+            rig.publish_all()
+            for _ in range(8):
+                rig.send(1, p.READ, PAGE, DATA)
+            until(lambda: lun.most_in_flight == 8, "the transfers")
+            time.sleep(0.5)  # A second worker leaves in this time.
+            os.set_blocking(rig.arguments["fuse"], True)
+            ask(1)
+        ask(16 * turns)
+        assert [result < 0 for _, result in rig.threads.take_results()[1]] == [True] * 8, "DISK-3"
+
+
 @pytest.mark.parametrize("flags", [os.O_DIRECT, 0], ids=["transfers hang", "submissions hang"])
 def test_other_requests_arrive_while_the_disk_hangs(tmp_path, flags):
     with on_a_silent_lun(tmp_path / "lun", os.O_RDWR | flags) as (rig, lun):

@@ -130,6 +130,9 @@ class TwinThreads:
         self._clearance = 0 if self._has_failure else clearance
         self._writes_until, self._can_flush, self._sector = writes_until, can_flush, sector
 
+    def errors_handled(self):
+        pass
+
     def allow(self, file, handle, rights):
         found = self.files.setdefault(file, File())
         found.rights = rights

@@ -26,7 +26,7 @@ SNDBUFFORCE = 32
 class Rig:
     """Each sector of the disk begins with its own offset, and the writes keep it so."""
 
-    def __init__(self, stack, make, path, slots, flags):
+    def __init__(self, stack, make, path, slots, flags, parallel=4):
         with open(os.open(path, os.O_WRONLY | os.O_CREAT), "wb") as file:
             file.write(content(0, BLOCKS * BLOCK))
         self.kernel, fuse = map(stack.enter_context, socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET))
@@ -42,7 +42,7 @@ class Rig:
         self.arguments = {
             "memory": self.memory, "first": 0, "large": 2, "stamp": bytearray(STAMP), "rows": self.rows,
             "lease": self.lease, "mark": MARK, "fuse": fuse.fileno(), "disk": disk, "requests": self.requests,
-            "news": self.news, "parallel": 4, "polls": True,
+            "news": self.news, "parallel": parallel, "polls": True,
         }  # fmt: skip
         try:
             memory, stamp = memoryview(mmap.mmap(-1, 2 * PAGE)), memoryview(bytearray(STAMP))

@@ -101,7 +101,7 @@ def test_a_failed_transfer_stays_under_way_and_stops_all_replies_until_python_ha
         assert rig.reply()[0] == 3
 
 
-def test_no_flush_is_answered_beside_an_error_that_the_loop_has_not_taken(rigged):
+def test_no_flush_is_answered_beside_an_error_that_the_loop_has_not_handled(rigged):
     with rigged(flags=os.O_RDWR | os.O_DIRECT) as rig:
         rig.publish_all()
         rig.calls.prepare_unit(0, 1, 1, False)
@@ -113,7 +113,10 @@ def test_no_flush_is_answered_beside_an_error_that_the_loop_has_not_taken(rigged
             pytest.skip("this filesystem takes direct reads of any alignment")
         assert (ready, rig.take()) == ([rig.requests], 1)
         rig.send(2, p.FSYNC)
-        assert rig.reply()[0] == 2
+        assert rig.take() == 2
+        rig.threads.errors_handled()
+        rig.send(3, p.FSYNC)
+        assert rig.reply()[0] == 3
 
 
 def test_other_requests_keep_their_order_when_the_slots_are_full_and_after_a_stop(rigged):

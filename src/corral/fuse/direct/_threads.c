@@ -205,6 +205,17 @@ static PyObject *permit(Threads *self, PyObject *arguments)
     Py_RETURN_NONE;
 }
 
+static PyObject *errors_handled(Threads *self, PyObject *Py_UNUSED(nothing))
+{
+    struct server *server = &self->server;
+
+    lock(server);
+    if (server->ring) /* Otherwise the loop's ring may be closed too. */
+        server->handled = server->ring_of_loop->head;
+    unlock(server);
+    Py_RETURN_NONE;
+}
+
 /* --- what the threads leave to Python ---------------------------------------------------------------------------- */
 
 static PyObject *take(Threads *self, PyObject *Py_UNUSED(nothing))
@@ -252,6 +263,8 @@ static PyObject *take_results(Threads *self, PyObject *Py_UNUSED(nothing))
     begin_tuples(&recalled, 6);
     begin_tuples(&results, 2);
     lock(server);
+    if (server->ring) /* The workers may all sleep in a submission. */
+        empty_ring(server);
     for (struct slot *slot; (slot = pop(&server->results));) {
         if (slot->file)
             recall(self, slot, &recalled);
@@ -560,6 +573,7 @@ static PyMethodDef methods[] = {
     METHOD("revoke", revoke_blocks, METH_VARARGS),
     METHOD("remove", remove_file, METH_VARARGS),
     METHOD("permit", permit, METH_VARARGS),
+    METHOD("errors_handled", errors_handled, METH_NOARGS),
     METHOD("take", take, METH_NOARGS),
     METHOD("give_back", give_back, METH_O),
     METHOD("take_results", take_results, METH_NOARGS),

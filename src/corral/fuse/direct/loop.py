@@ -433,6 +433,8 @@ class DirectLoop:
         for index, result in results:  # Errors come first, because they can void a flush of the same batch.
             if result < 0 and -result not in _NOT_BEGUN:
                 self._fail(self._slots[index], OSError(-result, os.strerror(-result)))
+        if self.table is not None:
+            self.table.threads.errors_handled()
         clearance = self._clearance(writes=False) if not self._is_closed and self._session.may_reply() else 0
         again: list[_Slot] = []
         units: list[_Slot] = []

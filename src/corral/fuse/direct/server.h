@@ -7,6 +7,8 @@
  *   free -> queued -> Python
  *   free -> [waiting] -> ready -> the disk -> ended -> its reply
  *                                                   -> results -> Python
+ *
+ * A failed transfer passes `ended` by, because Python must get its error before it answers or permits a flush.
  */
 #include <pthread.h>
 #include <sched.h>
@@ -105,6 +107,7 @@ struct server {
     pthread_cond_t changed;
     int fuse, disk, wake, epoll;
     struct ring *ring, *ring_of_loop;
+    unsigned handled; /* Python has handled the errors before this place in `ring_of_loop`. */
     struct bell requests, news;
 
     struct slot *slots;
@@ -295,13 +298,20 @@ static int needs_flush(const struct slot *slot)
     return slot->opcode == FSYNC || slot->is_durable;
 }
 
-/* Returns whether a transfer of the loop has failed, and Python has not taken its result yet (DISK-3). */
-static int has_unseen_error(const struct ring *ring)
+static int is_failure(int64_t result)
 {
-    unsigned head = __atomic_load_n(&ring->head, __ATOMIC_ACQUIRE), tail = __atomic_load_n(&ring->tail, __ATOMIC_ACQUIRE);
+    return result < 0 && result != -EAGAIN;
+}
 
-    for (; head != tail; head = (head + 1) % ring->count)
-        if (ring->events[head].res < 0 && ring->events[head].res != -EAGAIN)
+/* Returns whether a transfer of the loop has failed, and Python has not acted on that yet (DISK-3). The ring has room
+ * for twice the loop's transfers, so a result stays there for longer than Python has it in hand. */
+static int has_unhandled_error(const struct server *server)
+{
+    const struct ring *ring = server->ring_of_loop;
+    unsigned tail = __atomic_load_n(&ring->tail, __ATOMIC_ACQUIRE);
+
+    for (unsigned at = server->handled; at != tail; at = (at + 1) % ring->count)
+        if (is_failure(ring->events[at].res))
             return 1;
     return 0;
 }
@@ -314,7 +324,7 @@ static int may_reply(const struct server *server, const struct slot *slot, int64
         if ((until & LEASE_MARK) != server->lease_mark || (uint64_t)now >= until)
             return 0;
     }
-    if (needs_flush(slot) && (!server->can_flush || has_unseen_error(server->ring_of_loop)))
+    if (needs_flush(slot) && (!server->can_flush || has_unhandled_error(server)))
         return 0;
     return slot->clearance && slot->clearance == server->clearance;
 }
@@ -485,7 +495,7 @@ static void end_transfer(struct server *server, struct slot *slot, int64_t resul
     server->on_disk--;
     server->bytes -= large_bytes(slot);
     server->flushing -= slot->opcode == FSYNC;
-    if (result < 0 && result != -EAGAIN) { /* The disk may have lost its cache, so Python decides about all replies. */
+    if (is_failure(result)) { /* The disk may have lost its cache, so Python decides about all replies. */
         server->has_failure = 1;
         server->clearance = 0;
     }
@@ -565,24 +575,32 @@ static void count_success(struct server *server, struct slot *slot, int64_t now)
     file->is_used = 1;
 }
 
-/* Answers the small transfers that have ended, and a batch of the large ones. Returns whether it has answered any. */
-static int collect(struct server *server)
+/* Takes all results from the kernel's ring. Each of them also wakes a worker, so Python may call this too. */
+static void empty_ring(struct server *server)
 {
-    struct slots succeeded = TAILQ_HEAD_INITIALIZER(succeeded);
     struct ring *ring = server->ring;
-    struct slot *slot;
     unsigned head = ring->head, tail = __atomic_load_n(&ring->tail, __ATOMIC_ACQUIRE);
 
-    for (; head != tail; head = (head + 1) % ring->count) { /* An error also voids an earlier flush of this batch. */
-        slot = &server->slots[ring->events[head].data];
+    for (; head != tail; head = (head + 1) % ring->count) {
+        struct slot *slot = &server->slots[ring->events[head].data];
         end_transfer(server, slot, ring->events[head].res);
-        if (slot->size <= SMALL)
+        if (slot->result < 0)
+            leave_to_python(server, slot);
+        else if (slot->size <= SMALL)
             TAILQ_INSERT_HEAD(&server->ended, slot, in_list);
         else
             TAILQ_INSERT_TAIL(&server->ended, slot, in_list);
     }
     __atomic_store_n(&ring->head, head, __ATOMIC_RELEASE);
+}
 
+/* Answers the small transfers that have ended, and a batch of the large ones. Returns whether it has answered any. */
+static int collect(struct server *server)
+{
+    struct slots succeeded = TAILQ_HEAD_INITIALIZER(succeeded);
+    struct slot *slot;
+
+    empty_ring(server); /* An error also voids an earlier flush of this batch. */
     int64_t now = now_ns();
     for (size_t bytes = 0; bytes < BATCH_BYTES && (slot = pop(&server->ended));) {
         bytes += large_bytes(slot);

@@ -44,6 +44,10 @@ class Threads(Protocol):
         """Sets the conditions for all files (FUSE-12). A failed transfer keeps the clearance at 0 until its result is
         taken. The threads read the lease themselves. Any thread may call this."""
 
+    def errors_handled(self) -> None:
+        """Notes that `permit` reflects all results that the loop has collected. An error among its later results stops
+        the flushes of the threads. The loop calls this after each batch."""
+
     def allow(self, file: int, handle: int, rights: int) -> bool:
         """Sets the rights of a file, and adds one of its handles. Returns whether it has a transfer under way."""
 
@@ -64,7 +68,8 @@ class Threads(Protocol):
         OSError when the connection has ended."""
 
     def take_results(self) -> tuple[list[Recalled], Results]:
-        """Returns the results that the threads have not answered, and recalls those of them that they still had."""
+        """Returns the results that the threads have not answered, and recalls those of them that they still had.
+        They include every error that the kernel has reported."""
 
     def give_back(self, index: int) -> None:
         """Frees a slot of `take` or `take_results`. The ledger has its request until the next call."""
