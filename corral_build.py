@@ -68,6 +68,7 @@ COMPILED = (
     "corral/driver.py",
     "corral/fuse/coherence/applied.py",
     "corral/fuse/device.py",
+    "corral/fuse/direct/control.py",
     "corral/fuse/direct/loop.py",
     "corral/fuse/direct/table.py",
     "corral/fuse/direct/upkeep.py",

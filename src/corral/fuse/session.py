@@ -175,8 +175,8 @@ class Session:
         """Leaves all further requests in the kernel. Those that the direct threads have read are served."""
         self.intake.stop()
         if self._direct is not None:
-            self._direct.stop_threads()
-            self._direct.serve_queued()
+            self._direct.threads.stop()
+            self._direct.threads.serve_queued()
 
     @property
     def hitters(self) -> HeavyHitters[int]:
@@ -601,7 +601,7 @@ class Session:
         self.is_serving = False
         self._failure = failure
         if self._direct is not None:
-            self._direct.stop_threads()
+            self._direct.threads.stop()
         if failure is not None and self.leaves(str(failure) or repr(failure)):
             self.intake.has_left = True
             self.intake.stop()
@@ -616,7 +616,7 @@ class Session:
                 self._signalled.remove(unique)
                 self.refuse(unique)
         if self._direct is not None:
-            self._direct.serve_queued()
+            self._direct.threads.serve_queued()
         self._ending = self._loop.create_task(self._close())
 
     def refuse(self, unique: int) -> None:

@@ -8,8 +8,8 @@ around the data, then writes it to its new place, and then waits for the remap.
 The loop handles only success. A transfer that has failed, or for which the filesystem would have to wait, is handed to
 the session as if it had just arrived. So the rules for errors, repeats and waiting requests exist once.
 
-Where the direct threads exist, they read the connection from the loop's first transfer on (table.py). The loop then
-gets only the requests and the results that they leave to it, in their slots.
+Where the direct threads exist, they read the connection from the loop's first transfer on (control.py). The loop
+then gets only the requests and the results that they leave to it, in their slots.
 
 This module has the rules, and makes no system call, so the simulator runs it too. A real mount has pump.py below it.
 
@@ -21,14 +21,16 @@ This module has the rules, and makes no system call, so the simulator runs it to
 import errno
 import logging
 import os
+from collections.abc import Callable
 from functools import partial
 from typing import Final, final
 
 from corral.base.time import MICROSECOND, Instant, Nanoseconds
 from corral.base.world import World
 from corral.fuse import protocol as p
+from corral.fuse.direct.control import Permission, ThreadControl
 from corral.fuse.direct.parts import Calls, Counters, DirectDisk, DiskWatch, Granter, Pump, Replier
-from corral.fuse.direct.table import Recalled, Results, Table
+from corral.fuse.direct.table import Recalled, Results
 from corral.gfs.cache.grants import BlockRange, Grant, Grants
 from corral.gfs.disk.device import Device
 from corral.gfs.disk.format import BLOCK
@@ -76,6 +78,19 @@ class _Slot:
 
 
 @final
+class _WriteCounts:
+    """Stands for `Threads.count_writes` on a mount without the threads."""
+
+    def __init__(self) -> None:
+        self._written = self._durable = 0
+
+    def count_writes(self, written: int, durable: int) -> tuple[int, int]:
+        self._written += written
+        self._durable = max(self._durable, durable)
+        return self._written, self._durable
+
+
+@final
 class DirectLoop:
     """The direct loop of one mount. `watch` is None for a mount without a cluster."""
 
@@ -96,7 +111,6 @@ class DirectLoop:
         self.read_bytes = 0
         self.write_bytes = 0
         self.by_threads = 0  # The threads have answered so many of these reads and writes.
-        self.table: Table | None = None  # This is set if the mount can have the threads.
         self.flushing = 0  # So many flushes are under way. Each needs a thread of the kernel, on this processor.
         self.lost: dict[int, int] = {}  # The session serves the flushes of these files, to report a loss (FUSE-17).
         self.off_because = ""  # This is empty while the loop works.
@@ -111,10 +125,7 @@ class DirectLoop:
         self._pump: Final = pump
         self._session: Final = session
         self._hitters: Final = session.hitters
-        self._written = self._durable = 0  # These are the result of `count_writes` on a mount without the threads.
-        self._ahead: Table | None = None  # This is `table` while the threads read the connection.
-        self._doubts_left = 0  # After an error of the disk, the threads serve no flush for so many renewals.
-        self._may_start = True  # The threads have not failed to start.
+        self._count_writes: Callable[[int, int], tuple[int, int]] = _WriteCounts().count_writes
         self._is_open = False
         self._is_closed = False
         self._sector = SECTOR  # This becomes BLOCK when the disk refuses a transfer of sectors.
@@ -129,12 +140,13 @@ class DirectLoop:
         self._bytes = 0
         self._admitted = 0
         self._passed_on = 0
+        self.threads: Final = ThreadControl(pump, session, self._permission)
 
     @property
     def is_wanted(self) -> bool:
         """Returns whether requests should be read by `receive`."""
         if not self._granted or self._is_closed or self.off_because:
-            return self._ahead is not None
+            return self.threads.reading is not None
         return self._is_open or self._open()
 
     @property
@@ -144,12 +156,13 @@ class DirectLoop:
     def count_writes(self) -> tuple[int, int]:
         """Returns the number of writes that the disk has completed into its cache, and of those that a flush of the
         loop or the threads has covered."""
-        return (self._written, self._durable) if self.table is None else self.table.threads.count_writes(0, 0)
+        return self._count_writes(0, 0)
 
     def ages(self) -> list[tuple[Nanoseconds, bool]]:
         """Returns the age of each transfer that the disk has not answered, and whether it writes. Of those of the
         threads, it has only the oldest read and the oldest write."""
-        read, write = (0, 0) if self.table is None else self.table.threads.oldest()
+        table = self.threads.table
+        read, write = (0, 0) if table is None else table.threads.oldest()
         now = self._now()
         slots = self._slots if self._under_way else []
         ages = [(now - slot.sent, slot.opcode != p.READ) for slot in slots if slot.sent]
@@ -161,9 +174,9 @@ class DirectLoop:
             self._give_up(calls)
         else:
             self._calls, self._is_open = calls, True
-            if (threads := self._pump.open_threads(self._take_news)) is not None:
-                self.table = self._grants.table = Table(threads, self._grants, self._adopt)
-                self._disk.failing = self._doubt_disk
+            if (table := self.threads.open(self._grants, self._adopt, self._take_news)) is not None:
+                self._count_writes = table.threads.count_writes
+                self._disk.failing = self.threads.doubt_disk
                 self._slots.extend([_Slot(index) for index in range(SLOTS, SLOTS + THREAD_SLOTS)])
         return self._is_open
 
@@ -176,7 +189,7 @@ class DirectLoop:
         """Takes no further request, sends no further reply, and closes the pump when the last transfer has ended."""
         if not self._is_closed:
             self._is_closed = True
-            self.stop_threads()
+            self.threads.stop()
             for slot in self._slots:
                 if slot.copy is not None and slot.moved < 0:  # Its remap may wait for a lock that never comes.
                     self._pass_on(slot)
@@ -187,46 +200,18 @@ class DirectLoop:
     # --- the direct threads ------------------------------------------------------------------------------------------
 
     def permit_threads(self) -> None:
-        """Passes the conditions of FUSE-12 to the threads. Whatever makes one of them stricter must call this."""
-        if self._ahead is not None:
-            may_reply = not self.off_because and self._session.may_reply()
-            clearance = self._clearance(writes=False) if may_reply else 0
-            until = self._grants.owned_until() if self._device.may_write() and self._clearance(writes=True) else 0
-            self._ahead.threads.permit(clearance, until, self._disk.can_flush and not self._doubts_left, self._sector)
+        self.threads.permit()
 
-    def renew_threads(self) -> None:
-        """Calls `permit_threads` from a timer. After three such calls, the watch knows of an earlier error."""
-        if self._doubts_left:
-            self._doubts_left -= 1
-        self.permit_threads()
-
-    def _doubt_disk(self) -> None:
-        """Stops the flushes of the threads before the watch learns of an error (DISK-3). Any thread may call this."""
-        self._doubts_left = 3
-        if self.table is not None:
-            self.table.threads.permit(0, 0, False, SECTOR)
-
-    def stop_threads(self) -> None:
-        """Takes the connection and all transfers back from the threads. `serve_queued` must follow before the session
-        reads again."""
-        table, self._ahead = self._ahead, None
-        if table is not None:
-            table.threads.stop()
-            table.clear()
-            self._session.read_from(None, -1)
-
-    def serve_queued(self) -> None:
-        """Gives the session the requests that the stopped threads have read."""
-        while self.table is not None and self._is_open and (queued := self.table.threads.take()) is not None:
-            self._pump.take(queued[0], queued[1])
-            self._give_back(queued[0])
-            self._session.serve(queued[1])
+    def _permission(self) -> Permission:
+        clearance = self._clearance(writes=False) if not self.off_because and self._session.may_reply() else 0
+        until = self._grants.owned_until() if self._device.may_write() and self._clearance(writes=True) else 0
+        return clearance, until, self._disk.can_flush, self._sector
 
     def count_threads(self) -> None:
         """Adds what the threads have answered to the figures of the loop, the device and the files."""
-        if self.table is None:
+        if (table := self.threads.table) is None:
             return
-        usages, latencies = self.table.threads.take_usage()
+        usages, latencies = table.threads.take_usage()
         device = self._device
         device.latencies.add_all(latencies)
         for file, reads, read_bytes, writes, write_bytes, flushes, latencies in usages:
@@ -242,22 +227,13 @@ class DirectLoop:
                 each.writes += writes
                 each.write_bytes += write_bytes
 
-    def _publish(self, table: Table, slot: _Slot, grant: Grant, handle: int) -> None:
+    def _publish(self, slot: _Slot, grant: Grant, handle: int) -> None:
         """Lets the threads serve the next requests of the kind that the loop has just admitted."""
-        if self._ahead is None:
-            if not self._may_start or not self._session.may_reply():
-                return
-            try:
-                table.threads.start()
-            except OSError as error:
-                self._may_start = False
-                log.warning("the direct threads of this mount cannot start: %s", error.strerror)
-                return
-            self._ahead = table
-            self._session.read_from(table.threads, self._pump.queue_fd)
+        if (table := self.threads.start()) is None:
+            return
         grant.flush_suffices = grant.number not in self.lost and self._granter.needs_only_a_flush(grant)
         table.publish(grant, handle, -1 if slot.opcode == p.FSYNC else slot.offset // BLOCK)
-        self.permit_threads()
+        self.threads.permit()
 
     def _adopt(self, grant: Grant, recalled: Recalled) -> None:
         slot = self._slots[recalled[0]]
@@ -270,14 +246,9 @@ class DirectLoop:
         self.flushing += slot.opcode == p.FSYNC
 
     def _take_news(self) -> None:
-        assert self.table is not None
-        if results := self.table.take_results() + self._calls.collect():
+        if results := self.threads.take_results() + self._calls.collect():
             self.completed(results)
-            self.permit_threads()
-
-    def _give_back(self, index: int) -> None:
-        if self.table is not None and not self._session.has_left:  # Otherwise another process has the ledger.
-            self.table.threads.give_back(index)
+            self.threads.permit()
 
     # --- requests ----------------------------------------------------------------------------------------------------
 
@@ -310,7 +281,7 @@ class DirectLoop:
         other: _Slot | None = None
         try:
             while len(batch) < BATCH_MAX:
-                free, ahead = self._large or self._small, self._ahead
+                free, ahead = self._large or self._small, self.threads.reading
                 if ahead is None:
                     slot = free[-1]
                     request = self._calls.receive(slot.index)
@@ -340,7 +311,7 @@ class DirectLoop:
         if other.index < SLOTS:
             self._shrink(other, other.length)
         else:
-            self._give_back(other.index)
+            self.threads.give_back(other.index)
         return other.length
 
     def _has_room(self, size: int) -> bool:
@@ -362,7 +333,7 @@ class DirectLoop:
         if slot.opcode == p.FSYNC:
             place = 0
             grant.begin(slot.size)
-            slot.covers = self._written if self.table is None else self.count_writes()[0]
+            slot.covers = self.count_writes()[0]
             self.flushing += 1
             self._pump.rest()
         elif (slot.offset | slot.size) % self._sector:
@@ -376,8 +347,8 @@ class DirectLoop:
                 return slot.converts and self._admit_copy(slot, grant)
         slot.grant, slot.file = grant, grant.number
         self._calls.prepare(slot.index, place)
-        if self.table is not None and not slot.converts:
-            self._publish(self.table, slot, grant, handle)
+        if not slot.converts:
+            self._publish(slot, grant, handle)
         return True
 
     def _admit_copy(self, slot: _Slot, grant: Grant) -> bool:
@@ -428,13 +399,12 @@ class DirectLoop:
 
     def completed(self, results: Results) -> None:
         """Answers the transfers that have ended."""
-        if self.flushing and self.table is not None:
-            results = results + self.table.take_results()
+        if self.flushing:
+            results = results + self.threads.take_results()
         for index, result in results:  # Errors come first, because they can void a flush of the same batch.
             if result < 0 and -result not in _NOT_BEGUN:
                 self._fail(self._slots[index], OSError(-result, os.strerror(-result)))
-        if self.table is not None:
-            self.table.threads.errors_handled()
+        self.threads.errors_handled()
         clearance = self._clearance(writes=False) if not self._is_closed and self._session.may_reply() else 0
         again: list[_Slot] = []
         units: list[_Slot] = []
@@ -483,9 +453,7 @@ class DirectLoop:
             self.write_bytes += size
         else:
             self.flushes += 1
-            self._durable = max(self._durable, slot.covers)
-            if self.table is not None:
-                self.table.threads.count_writes(0, slot.covers)
+            self._count_writes(0, slot.covers)
         self._count_use(slot, now)
         self._calls.reply(slot.index, 0)  # The session learns of the end of the connection when it reads.
         self._free(slot)
@@ -521,9 +489,7 @@ class DirectLoop:
         self._device.writes += 1
         self._device.write_bytes += slot.moved
         if not slot.is_durable:
-            self._written += 1
-            if self.table is not None:
-                self.table.threads.count_writes(1, 0)
+            self._count_writes(1, 0)
 
     def _count_use(self, slot: _Slot, now: Instant) -> None:
         hitters = self._hitters
@@ -547,7 +513,7 @@ class DirectLoop:
         return not slot.waits and not self._is_closed
 
     def _fail(self, slot: _Slot, error: OSError) -> None:
-        self._doubt_disk()
+        self.threads.doubt_disk()
         syncs_image = slot.is_durable and not self._disk.is_device and error.errno != errno.ENOSPC
         if slot.opcode == p.FSYNC or syncs_image:  # The kernel reports the error of a sync only once.
             self._disk.flush_failed(error)
@@ -581,7 +547,7 @@ class DirectLoop:
             self._shrink(slot, slot.size)
             (self._large if slot.index < LARGE_SLOTS else self._small).append(slot)
         else:
-            self._give_back(slot.index)
+            self.threads.give_back(slot.index)
         assert grant is not None
         if slot.copy is not None:
             slot.copy.aside.put_back()

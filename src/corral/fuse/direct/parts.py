@@ -51,8 +51,9 @@ class Pump(Protocol):
         """Returns the system calls, or the cause of their absence. `completed` gets the results that the loop does not
         collect itself."""
 
-    def open_threads(self, has_news: Callable[[], None]) -> Threads | None:
-        """Returns the direct threads, if this mount can have them. `has_news` is called for their results."""
+    def open_threads(self, has_news: Callable[[], None]) -> Threads | str | None:
+        """Returns the direct threads, the cause of their absence, or None if this mount is not meant to have them.
+        `has_news` is called for their results."""
 
     @property
     def queue_fd(self) -> int:

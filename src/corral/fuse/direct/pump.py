@@ -2,7 +2,6 @@
 
 import asyncio
 import errno
-import logging
 import mmap
 import os
 from collections.abc import Callable
@@ -28,8 +27,6 @@ HUGE_PAGE: Final = 2 << 20
 # This is MAP_NORESERVE. Most slots use only their first pages, so a small host need not promise all of them.
 _NO_RESERVE: Final = 0x40 if os.uname().machine.startswith(("ppc", "sparc")) else 0x4000
 NO_LEASE: Final = (memoryview(b""), 0)
-
-log = logging.getLogger("corral.fuse")
 
 MakeCalls: TypeAlias = Callable[[memoryview, int, int, int, int, memoryview], Calls]
 
@@ -71,7 +68,7 @@ class RealPump:
         setup: ThreadSetup | None = None,
     ) -> None:
         self.queue_fd = -1
-        self._setup = setup
+        self._setup: ThreadSetup | str | None = setup  # A text says why the threads have no memory.
         self._threads: Threads | None = None
         self._fuse: Final = fuse
         self._disk: Final = disk
@@ -113,7 +110,7 @@ class RealPump:
                 self._map_slots(SLOTS + THREAD_SLOTS)
                 return
             except OSError as error:
-                self._give_up_threads(f"it cannot reserve their address space ({error.strerror})")
+                self._setup = f"it cannot reserve their address space ({error.strerror})"
         self._map_slots(SLOTS)
 
     def _map_slots(self, count: int) -> None:
@@ -127,10 +124,10 @@ class RealPump:
                 large = first % HUGE_PAGE + LARGE_SLOTS * self._room
                 mapping.madvise(mmap.MADV_HUGEPAGE, self._start + first - first % HUGE_PAGE, large + -large % HUGE_PAGE)
 
-    def open_threads(self, has_news: Callable[[], None]) -> Threads | None:
+    def open_threads(self, has_news: Callable[[], None]) -> Threads | str | None:
         setup = self._setup
-        if setup is None:
-            return None
+        if setup is None or isinstance(setup, str):
+            return setup
         lease, mark = NO_LEASE if setup.lease is None else setup.lease()
         try:
             self.queue_fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
@@ -142,14 +139,11 @@ class RealPump:
                 parallel=len(os.sched_getaffinity(0)) // 2, polls=self._polling.enabled, calls=self._calls,
             )  # fmt: skip
         except OSError as error:
-            self._give_up_threads(f"a limit such as fs.aio-max-nr is reached ({error.strerror})")
-            return None
+            if error.errno == errno.EAGAIN:
+                return f"the limit fs.aio-max-nr has no room for their {THREAD_SLOTS} transfers"
+            return f"it has no memory or no descriptor for them ({error.strerror})"
         self._loop.add_reader(self._news, has_news)
         return threads
-
-    def _give_up_threads(self, cause: str) -> None:
-        self._setup = None
-        log.warning("this mount has no direct threads, because %s", cause)
 
     def close(self) -> None:
         if self._threads is not None:

@@ -30,17 +30,17 @@ class Upkeep:
         self.is_running = direct.has_grants
         if self.is_running:
             self._loop.call_later(INTERVAL_S, self.run)
-            direct.renew_threads()
+            direct.threads.renew()
         else:
-            direct.stop_threads()
-            direct.serve_queued()
+            direct.threads.stop()
+            direct.threads.serve_queued()
         direct.count_threads()
         self._window.depth = self._depth() if self.is_running else 0
         self._window.adjust()
 
     def _depth(self) -> int:
-        table = self._direct.table
-        if table is None:
+        table = self._direct.threads.table
+        if table is None or self._direct.threads.off_because:
             return SLOTS - 2
         requests, payload = table.threads.take_peaks()
         wanted = min(DEPTH_MAX, 2 * requests) if payload + self._window.payload < WINDOW else 0

@@ -130,7 +130,7 @@ def test_the_threads_serve_no_flush_until_the_watch_can_know_of_an_error():
     for _ in range(4):
         assert m.run(pump.call(p.FSYNC, handle)) is None
         flushes.append(len(pump.threads.take_usage()[0]))
-        pump.loop.renew_threads()
+        pump.loop.threads.renew()
     assert flushes == [0, 0, 0, 1]
 
 
