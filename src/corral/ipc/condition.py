@@ -180,6 +180,7 @@ class MountCondition(msgspec.Struct, frozen=True, kw_only=True):
     fullest_quota: QuotaUse | None = None
     lacks_device: bool = False  # Its host has no such device. Only a line of /etc/fstab or a datastore is checked.
     overwritten: bool = False  # Another program has replaced the label of its device.
+    threads_off: str = ""  # This says why the direct threads could not start.
 
     @property
     def shown_state(self) -> str:
@@ -225,6 +226,7 @@ class MountReport(msgspec.Struct, frozen=True):
     lun: LunState | None = None
     fullest_quota: QuotaUse | None = None
     overwritten: bool = False
+    threads_off: str = ""
 
 
 def waiting_condition(guardian: int, waiting: WaitingMount) -> MountCondition:

@@ -539,6 +539,17 @@ class DirectLoopOff(HealthFinding, frozen=True):
         return site.step(node, text, site.mount(node, self.mount))
 
 
+class DirectThreadsOff(HealthFinding, frozen=True):
+    mount: MountCondition
+
+    def cause(self, site: Site, node: NodeId) -> str:
+        mount = f"the mount {self.mount.mountpoint} on {site.node(node)}"
+        return f"{mount} serves guests more slowly, without its direct threads, because {self.mount.threads_off}"
+
+    def next_step(self, site: Site, node: NodeId) -> NextStep:
+        return site.with_restart(node, site.step(node, "raise that limit, and restart the node", ""))
+
+
 class LinkFault(HealthFinding, frozen=True):
     """`error` is the cause for which the node does not listen on that link."""
 

@@ -498,6 +498,8 @@ def _mount(node: NodeId, mount: MountCondition, datastore: str = "", *, node_wai
         yield CheckCode.MAPPED_WRITES_LOST, node, findings.MappedWritesLost(mount)
     if mount.direct_off:
         yield CheckCode.DIRECT_IO_SLOW, node, findings.DirectLoopOff(mount)
+    elif mount.threads_off:
+        yield CheckCode.DIRECT_IO_SLOW, node, findings.DirectThreadsOff(mount)
     if mount.discard_error:
         yield CheckCode.DISCARD_FAILED, node, findings.DiscardFailure(mount)
 

@@ -387,6 +387,7 @@ def _report(
         reporter.is_successor, reporter.losses = True, cluster.succession.losses
     if direct is not None:
         reporter.direct_off = lambda: direct.off_because
+        reporter.threads_off = lambda: direct.threads.off_because
     participant.figures["loop"] = world.loop_figures
 
 

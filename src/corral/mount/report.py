@@ -74,6 +74,7 @@ class MountReporter:
         self._spare_bytes: int | None = None
         self.freeze: Callable[[], Freeze | None] = lambda: None
         self.direct_off: Callable[[], str] = str
+        self.threads_off: Callable[[], str] = str
         self.marked_damaged: Callable[[], bool] = bool
         self.damaged_journal: Callable[[], str] = str
         self.discard_error: Callable[[], str] = str
@@ -121,7 +122,7 @@ class MountReporter:
             marked_damaged=self.marked_damaged(), damaged_journal=self.damaged_journal(), scrub=self._scrub,
             lost_changes=ChangeLoss(lost_at, lost_files) if lost_at else None,
             lun=None if self.lun is None else self.lun.state(), fullest_quota=self._quota,
-            overwritten=self._overwritten,
+            overwritten=self._overwritten, threads_off=self.threads_off(),
         )  # fmt: skip
         return msgspec.to_builtins(report)
 

@@ -7,6 +7,7 @@ import socket
 import struct
 import time
 from contextlib import asynccontextmanager
+from unittest.mock import Mock
 
 import pytest
 
@@ -14,8 +15,9 @@ from corral.base.hitters import HeavyHitters
 from corral.fuse import protocol as p
 from corral.fuse.device import FuseDevice
 from corral.fuse.direct import loop as direct
-from corral.fuse.direct.pump import RealPump
+from corral.fuse.direct.pump import RealPump, ThreadSetup
 from corral.fuse.direct.transfers import PAGE, Transfers
+from corral.fuse.restart.ledger import Ledger
 from corral.gfs.cache.grants import Grants
 from corral.gfs.disk.device import Device
 from corral.gfs.disk.extent import ExtentTree
@@ -40,7 +42,7 @@ class LoopWorld:
 class Rig:
     """Stands for the kernel, the session and the disk's watch. The file's blocks begin at block FIRST of the image."""
 
-    def __init__(self, disk, calls):
+    def __init__(self, disk, calls, threads=None):
         self.kernel, ours = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self.kernel.setblocking(False)
         ours.setblocking(False)
@@ -55,7 +57,10 @@ class Rig:
         grants.allow_writes(self.grant)
         self.is_committed = self.is_marked = self.repeats = True
         self.hitters, self.world = HeavyHitters(), LoopWorld()
-        self.pump = RealPump(self.fuse, disk, Polling(asyncio.get_running_loop()), calls)
+        ledger = Ledger()
+        ledger.close()
+        setup = threads and ThreadSetup(threads, ledger, None)
+        self.pump = RealPump(self.fuse, disk, Polling(asyncio.get_running_loop()), calls, setup)
         self.loop = direct.DirectLoop(self.world, grants, self, device, disk, self, self.pump, self)
 
     def may_reply(self):
@@ -133,11 +138,11 @@ class Rig:
 
 
 @asynccontextmanager
-async def rigged(path, calls, *, read_only=False):
+async def rigged(path, calls, *, read_only=False, threads=None):
     path.write_bytes(bytes((FIRST + BLOCKS) * BLOCK))
     workers = Workers(asyncio.get_running_loop(), "disk", 1)
     disk = await open_disk(workers, str(path), read_only=read_only)
-    rig = Rig(disk, calls)
+    rig = Rig(disk, calls, threads)
     try:
         if not rig.loop.is_wanted:
             pytest.skip("this kernel or filesystem has no asynchronous direct reads")
@@ -374,6 +379,25 @@ def test_the_loop_says_why_it_is_off(tmp_path):
         rig.kernel.close()
 
     (tmp_path / "image").write_bytes(bytes(BLOCK))
+    asyncio.run(body())
+
+
+@pytest.mark.parametrize("limit", ["fs.aio-max-nr", "tasks"])
+def test_the_loop_serves_alone_and_has_the_cause_if_the_threads_cannot_start(tmp_path, limit):
+    threads = Mock()
+    make = Mock(return_value=threads)
+    (threads.start if limit == "tasks" else make).side_effect = OSError(errno.EAGAIN, os.strerror(errno.EAGAIN))
+
+    async def body():
+        async with rigged(tmp_path / "image", Transfers, threads=make) as rig:
+            for unique in (1, 2):
+                rig.send(unique, 0, BLOCK)
+                rig.receive()
+                await rig.drained()
+            assert (list(rig.replies()), rig.loop.off_because) == ([1, 2], "")
+            assert limit in rig.loop.threads.off_because
+            assert threads.start.call_count == threads.stop.call_count == (limit == "tasks")
+
     asyncio.run(body())
 
 

@@ -210,6 +210,7 @@ FAULTS = [
     ("FILESYSTEM_DAMAGED", mounted(marked_damaged=True), 2, "corral gfs fsck /dev/sdb"),
     ("FILESYSTEM_DAMAGED", mounted(damaged_journal="journal 1: a commit"), 2, "corral gfs fsck /dev/sdb"),
     ("KERNEL_LACKS_LOCK", mounted(kernel_lack="the mount cannot open its files by handle"), 2, "uname -r"),
+    ("DIRECT_IO_SLOW", mounted(threads_off="it cannot start a thread"), 2, RESTART),
     ("DIRECT_IO_SLOW", mounted(direct_off="there is no memory", in_fstab=True), 2, "mount /srv/data"),
     ("CHANGES_LOST", mounted(lost_changes=ChangeLoss(NOW, 3)), 2, "corral gfs ack /srv/data"),
     ("MAPPED_WRITES_LOST", mounted(lost_pages=PageLoss(1, "/array (inode 7)", "Disk quota exceeded")), 2, ""),
