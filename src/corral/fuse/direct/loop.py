@@ -151,7 +151,8 @@ class DirectLoop:
 
     @property
     def has_grants(self) -> bool:
-        return bool(self._granted) and not self._is_closed and not self.off_because
+        """A withdrawn grant counts until it is drained, because the threads cannot end beside a transfer."""
+        return (bool(self._granted) or self._under_way > 0) and not self._is_closed and not self.off_because
 
     def count_writes(self) -> tuple[int, int]:
         """Returns the number of writes that the disk has completed into its cache, and of those that a flush of the

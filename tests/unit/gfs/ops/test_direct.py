@@ -134,6 +134,24 @@ def test_the_threads_serve_no_flush_until_the_watch_can_know_of_an_error():
     assert flushes == [0, 0, 0, 1]
 
 
+def test_the_timer_keeps_the_threads_until_their_last_transfer_has_ended():
+    """Threads that are stopped beside a transfer cannot end, and nothing would stop them again."""
+    m = Mounted()
+    _, handle, _ = image(m)
+    pump = SimulatedPump(m.world, m.fs, threads=True)
+    m.run(pump.call(p.READ, handle, 0, BLOCK))
+    end, in_use = pump.threads.end, []
+
+    def withdraw_and_end(transfer, result):
+        m.volume.grants.close()
+        in_use.append(pump.loop.has_grants)
+        return end(transfer, result)
+
+    pump.threads.end = withdraw_and_end
+    m.run(pump.call(p.READ, handle, 0, BLOCK))
+    assert (in_use, pump.loop.has_grants) == ([True], False)
+
+
 def test_the_threads_leave_the_first_write_after_a_stat_to_the_filesystem():
     m = Mounted()
     _, handle, _ = image(m)
