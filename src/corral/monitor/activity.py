@@ -239,14 +239,16 @@ def _counters(use: ResourceUse | FileUse) -> tuple[float, ...]:
     return use.count, use.waited_ns / 1e9, *transferred
 
 
-def _continues(before: ResourceUse | FileUse, after: ResourceUse | FileUse) -> bool:
-    return after.counted_ns > before.counted_ns and after.count >= before.count
+def _continues(before: ResourceUse | FileUse, after: ResourceUse | FileUse, seconds: float) -> bool:
+    """Returns whether two samples show the same entry. A full table drops entries, which then begin again. Half of the
+    time between the samples suffices, because the answers of a node can be late."""
+    return after.counted_ns - before.counted_ns > seconds * 1e9 / 2 and after.count >= before.count
 
 
 def _rates(before: ResourceUse | FileUse | None, after: ResourceUse | FileUse, seconds: float) -> list[float]:
     """The growth of each counter in a second. An entry without an earlier value is new, or belongs to a participant
     that has restarted or did not answer before, so its count is spread over the time in which it may have grown."""
-    if before is not None and _continues(before, after):
+    if before is not None and _continues(before, after, seconds):
         span = (after.counted_ns - before.counted_ns) / 1e9
         return [max(0, new - old) / span for new, old in zip(_counters(after), _counters(before), strict=True)]
     span = max(after.counted_ns / 1e9, seconds or 1.0)
@@ -276,7 +278,7 @@ def _files(before: Sample, after: Sample, seconds: float, names: SampleNames) ->
         space, node, _, number = place
         earlier = before.files.get(place)
         requests, waited, read, written, reads, writes = _rates(earlier, use, seconds)
-        if earlier is None or not _continues(earlier, use):
+        if earlier is None or not _continues(earlier, use, seconds):
             earlier = FileUse(number, 0, 0, 0, 0, 0, 0)
         latencies, transfers = since(earlier.latencies, use.latencies), use.reads + use.writes
         transfers -= earlier.reads + earlier.writes

@@ -87,6 +87,11 @@ def test_the_share_of_the_direct_threads_is_that_between_the_samples(reads, thre
     assert TABLES["images"].columns[-1].show(row) == cell
 
 
+def test_a_name_that_has_left_the_table_and_returned_counts_from_zero() -> None:
+    (lock,) = compare(sample(0, use(b"x", 3, 0.5)), sample(2, use(b"x", 4, 0.51))).locks
+    assert lock.requests == 2
+
+
 def test_a_restarted_participant_counts_from_zero() -> None:
     before = sample(0, use(b"x", 1000, 500))
     (lock,) = compare(before, sample(2, use(b"x", 6, 1.5))).locks
