@@ -7,11 +7,12 @@ import socket
 import struct
 import time
 from contextlib import asynccontextmanager
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from corral.base.hitters import HeavyHitters
+from corral.base.world import Cache
 from corral.fuse import protocol as p
 from corral.fuse.device import FuseDevice
 from corral.fuse.direct import loop as direct
@@ -22,6 +23,7 @@ from corral.gfs.cache.grants import Grants
 from corral.gfs.disk.device import Device
 from corral.gfs.disk.extent import ExtentTree
 from corral.gfs.locking.glock import INODE, Glock
+from corral.participant.filesystem.watcheddisk import CACHE_LOST, WatchedDisk
 from corral.real.disk.device import BLOCK, RealDisk, open_disk
 from corral.real.polling import Polling
 from corral.real.workers import Workers
@@ -250,6 +252,33 @@ def test_a_flush_does_not_count_beside_an_error_of_the_same_batch(tmp_path, call
             rig.receive()
             await rig.drained()
             assert (rig.replies(), set(rig.served)) == ({}, sent)
+
+    asyncio.run(body())
+
+
+@pytest.mark.interpreted
+def test_a_flush_by_python_does_not_pass_an_error_that_the_loop_has_not_collected(tmp_path, calls):
+    async def body():
+        async with rigged(tmp_path / "image", calls) as rig:
+            rig.send(1, 0, BLOCK, b"x" * BLOCK)
+            rig.receive()
+            await rig.drained()
+            volatile = Mock(cache=Cache.VOLATILE, write_in_order=AsyncMock(return_value=1))
+            identity, lost = Mock(disk_timeout_ns=1), []
+            watched = WatchedDisk(rig.world, volatile, lambda: identity, Mock(number=0), Mock(), lost.append)
+            watched.bypass, rig.note_failure = rig.loop, watched.note_failure
+            rig.send(2, 0, BLOCK)
+            rig.receive()
+            while not (ended := rig.loop._calls.collect()):
+                pass  # The event loop gets no turn, as when it is busy.
+            rig.loop._calls = Mock(collect=lambda: [(ended.pop()[0], -errno.ENOLINK)] if ended else [])
+            watched._pause = AsyncMock(side_effect=OSError(errno.EIO, "the mount has ended"))
+            try:
+                with pytest.raises(OSError, match="has ended"):
+                    await watched.flush()
+            finally:
+                rig.loop.completed(rig.loop._calls.collect())
+            assert lost == [CACHE_LOST], "DISK-3"
 
     asyncio.run(body())
 

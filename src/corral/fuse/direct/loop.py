@@ -175,7 +175,7 @@ class DirectLoop:
             self._give_up(calls)
         else:
             self._calls, self._is_open = calls, True
-            if (table := self.threads.open(self._grants, self._adopt, self._take_news)) is not None:
+            if (table := self.threads.open(self._grants, self._adopt, self.take_results)) is not None:
                 self._count_writes = table.threads.count_writes
                 self._disk.failing = self.threads.doubt_disk
                 self._slots.extend([_Slot(index) for index in range(SLOTS, SLOTS + THREAD_SLOTS)])
@@ -246,8 +246,9 @@ class DirectLoop:
         self._bytes += slot.size
         self.flushing += slot.opcode == p.FSYNC
 
-    def _take_news(self) -> None:
-        if results := self.threads.take_results() + self._calls.collect():
+    def take_results(self) -> None:
+        """Handles the transfers of the loop and of the threads that have ended."""
+        if self._is_open and (results := self.threads.take_results() + self._calls.collect()):
             self.completed(results)
             self.threads.permit()
 
