@@ -116,21 +116,29 @@ def unshared_medium(xml: str, places: Mapping[str, str]) -> str:
 
 def look_suspicious(recorded: Iterable[Definition], in_use: Collection[str], earlier: dict[str, set[str]]) -> set[str]:
     """Returns the UUIDs of the guests whose files should be examined again, because a file is missing or a disk has a
-    new overlay. `earlier` has the files that lay beside each disk at the last call, and is updated.
+    new overlay. `earlier` has the files that lay beside each disk when it last had no overlay, and is updated.
 
-    Any file may be in use on another host. So this opens only those that have appeared since the last call, or that
-    have a name which libvirt would give to an overlay."""
+    Any file may be in use on another host. So this opens each file only once, unless it has a name which libvirt would
+    give to an overlay."""
 
     @cache
     def others_in(directory: str) -> set[str]:
         return {os.path.join(directory, name) for name in os.listdir(directory)}.difference(in_use)
 
+    @cache
+    def below(path: str) -> str:
+        found = backing_file(path) if os.path.isfile(path) else ""
+        return found and os.path.realpath(found)
+
     def has_overlay(disk: str, backups: Collection[str]) -> bool:
         directory, name = os.path.split(disk)
         others, stem = others_in(directory), os.path.join(directory, name.partition(".")[0]) + "."
-        known, earlier[disk] = earlier.get(disk, others), others
+        known = earlier.get(disk, set())
         likely = (each for each in others if (each not in known or each.startswith(stem)) and each not in backups)
-        return disk in map(backing_file, filter(os.path.isfile, likely))
+        if any(each and each == os.path.realpath(disk) for each in map(below, likely)):
+            return True
+        earlier[disk] = others
+        return False
 
     def is_sound(definition: Definition) -> bool:
         with suppress(OSError):

@@ -311,11 +311,24 @@ def test_the_files_of_a_backup_and_a_missing_medium_keep_no_guest_off(tmp_path):
 def test_the_repeated_check_finds_any_new_overlay_and_opens_no_known_file(tmp_path, monkeypatch):
     guest, earlier = definition.parse(xml_with(disk(qcow2(tmp_path / "web.qcow2")))), {}
     qcow2(tmp_path / "unprotected.qcow2")
+    assert not images.look_suspicious([guest], guest.disks.values(), earlier)
     with monkeypatch.context() as patch:
         patch.setattr(images, "backing_file", pytest.fail)
         assert not images.look_suspicious([guest], guest.disks.values(), earlier)
     qcow2(tmp_path / "trial.qcow2", "web.qcow2")
     assert images.look_suspicious([guest], guest.disks.values(), earlier) == {UUID}
+
+
+@pytest.mark.parametrize(("below", "looks_before"), [("web", 0), ("./web", 1), ("link/web", 1)])
+def test_the_repeated_check_finds_each_overlay_that_would_block_a_start(tmp_path, below, looks_before):
+    guest, earlier = definition.parse(xml_with(disk(qcow2(tmp_path / "web")))), {}
+    (tmp_path / "link").symlink_to(tmp_path)
+    for _ in range(looks_before):
+        assert not images.look_suspicious([guest], guest.disks.values(), earlier)
+    qcow2(tmp_path / "trial", below)
+    assert images.doubt(guest, ())
+    for _ in range(2):  # The caller may lose a result, for example by a timeout.
+        assert images.look_suspicious([guest], guest.disks.values(), earlier) == {UUID}
 
 
 @pytest.mark.parametrize(("tag", "is_needed"), [("kernel", True), ("initrd", True), ("nvram", False)])
