@@ -225,6 +225,20 @@ def disks_change_while_the_service_does_not_look(hosts):
     assert copy in hosts.virsh(host_of(hosts), "domblklist", NAME)
 
 
+def a_move_and_a_crash_while_the_service_does_not_look(hosts):
+    """GUEST-4"""
+    node, former = host_of(hosts), hosts.directory / "former.xml"
+    former.write_text(hosts.virsh(node, "dumpxml", "--inactive", NAME))
+    os.kill(service := processes(hosts, node, SERVICE)[0], signal.SIGSTOP)
+    hosts.virsh(node, "blockcopy", NAME, "vda", f"{PLACE}/web/disk-third", "--pivot", "--transient-job")
+    hosts.virsh(node, "define", str(former))
+    os.kill(old := qemu_of(hosts, node, "web"), signal.SIGKILL)
+    until("the end", lambda: "shut off" in hosts.virsh(node, "domstate", NAME))
+    os.kill(service, signal.SIGCONT)
+    restarted(hosts, old)
+    assert "disk-third" in hosts.virsh(host_of(hosts), "domblklist", NAME)
+
+
 def a_guest_that_cannot_return_fails_no_command(hosts):
     node = host_of(hosts)
     hosts.corral("node", "standby", str(node))
@@ -295,8 +309,8 @@ def the_dashboard(hosts):
 STEPS = (
     refusals, virsh_is_respected, crashes, restarts_end_no_guest, a_stop_does_not_wait_for_the_datastore, snapshots,
     a_former_definition_is_stored_again, disks_change_while_the_service_does_not_look,
-    a_guest_that_cannot_return_fails_no_command, damage_and_a_full_datastore, a_power_failure_of_all_hosts,
-    the_dashboard,
+    a_move_and_a_crash_while_the_service_does_not_look, a_guest_that_cannot_return_fails_no_command,
+    damage_and_a_full_datastore, a_power_failure_of_all_hosts, the_dashboard,
 )  # fmt: skip
 
 

@@ -5,7 +5,8 @@ This is an application of corral. It imports only the module `corral`, and keeps
 Each protected guest has a *record* there. A *runner* is an entry of that record for a host on which QEMU may be running
 the guest. The *home* of a guest is the host on which it ran last, and its *starter* is the host that is about to start
 it. A *testimony* is the report of a host about the guests that its libvirt runs, and about how the others have ended.
-A *halted* guest has a QEMU that got SIGSTOP. A *copy* is a guest as the libvirt of one host has it.
+A *halted* guest has a QEMU that got SIGSTOP. A *copy* is a guest as the libvirt of one host has it. A
+*sighting* lists the images that were in use on one host at some time.
 
     pure         records     the record of a guest, and the announcement of a host
                  rules       the changes of one record: a start is admitted, a guest runs, a guest has ended

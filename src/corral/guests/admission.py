@@ -97,4 +97,6 @@ class Admission:
             return reason
         places = {each.path: datastore for datastore, each in service.local.mounts.items()}
         may_be_behind = guest.recorded_at and guest.home not in (0, service.me.node)
-        return await service.store.late_overlay(guest, places, in_use) if may_be_behind else ""
+        if may_be_behind:
+            return await service.store.late_overlay(guest, await service.store.sighting(guest.home), places, in_use)
+        return ""

@@ -164,7 +164,7 @@ class Checker:
         if with_media := [each for each in running if any(file.is_medium for file in definitions.files(each.xml))]:
             reasons = await self._store.unshared_media(with_media, self._local.places())
             found |= {uuid: reason for uuid, reason in reasons.items() if reason}
-        for live, _, packed, _ in copies:
+        for live, _, packed, *_ in copies:
             if live and len(packed) > definitions.PACKED_MAX:
                 found[live.uuid] = TOO_MANY
             elif live and packed and not all_know_rules(others) and definitions.unpack(packed).snapshots:

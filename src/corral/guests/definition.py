@@ -283,6 +283,18 @@ def replaces_disk(new: Definition, old: Definition) -> bool:
     return bool(images - former and former - images)
 
 
+def with_disks_of(last: Definition, known: Definition) -> Definition:
+    """Returns `known` with each disk that `last` has moved to another image. `last` itself cannot be recorded, because
+    libvirt removes the passwords from the XML for a hook."""
+    root = _root(known.xml)
+    disks = {_attribute(each, "target", "dev"): each for each in _root(last.xml).iterfind("devices/disk")}
+    for disk in root.findall("devices/disk"):
+        target = _attribute(disk, "target", "dev")
+        if target in last.disks and last.disks[target] != known.disks.get(target):
+            disk[:] = [*disks[target]]
+    return parse(tostring(root, "unicode"))
+
+
 def format_of(xml: str, target: str) -> str:
     return _attribute(_root(xml), f"devices/disk/target[@dev='{target}']/../driver", "type")
 

@@ -153,6 +153,8 @@ class Restarter:
         """Removes other hosts from a guest's record: each host whose QEMU has ended, and a host that has reserved the
         start and has not acted."""
         for runner in guest.runners_beside(facts.me.node):
+            if host := facts.others.get(runner.node):
+                guest = rules.with_reported_images(guest, runner, host)
             if end := self._end_of(facts, guest, runner):
                 guest = rules.ended(guest, runner, end, facts.label)
         if guest.starter not in (0, facts.me.node):  # `rules.admitted` refuses a late start by a removed starter.

@@ -5,7 +5,7 @@ import site
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from functools import cache
 from pathlib import Path
@@ -24,6 +24,7 @@ from corral.guests.threads import Threads
 
 QEMU_CONFIG: Final = Path("/etc/libvirt/qemu")
 QEMU_DATA: Final = Path("/var/lib/libvirt/qemu")
+LAST_XML: Final = Path("/run/corral-guests/last")  # The hook keeps the XML with which each QEMU has ended here.
 TEST_XML: Final = f"<domain type='qemu'><name>{TEST_NAME}</name><memory>4096</memory><os><type>hvm</type></os></domain>"
 # These tables have the numbers of virDomainShutoffReason and virDomainEventStoppedDetailType.
 REASONS: Final = {1: End.STOPPED, 2: End.STOPPED, 3: End.CRASHED, 4: End.MIGRATED, 5: End.STOPPED, 6: End.FAILED}
@@ -71,6 +72,20 @@ def _stamp(*paths: Path) -> tuple[tuple[Path, int, int], ...]:
         with suppress(FileNotFoundError):
             found.append((path, (status := path.stat()).st_ino, status.st_mtime_ns))
     return tuple(found)
+
+
+def _last(name: str) -> Definition | None:
+    with suppress(OSError, ClusterError):  # The file is empty until QEMU has ended.
+        return definition.parse((LAST_XML / f"{name}.xml").read_text("utf-8", "replace"))
+    return None
+
+
+def _remove_last(present: Iterable[str]) -> None:
+    """Removes the last XML of the guests that libvirt no longer has. An empty file may belong to a new guest."""
+    with suppress(OSError):
+        for name in {*os.listdir(LAST_XML)}.difference(f"{each}.xml" for each in present):
+            if (LAST_XML / name).stat().st_size:
+                (LAST_XML / name).unlink()
 
 
 @final
@@ -168,6 +183,7 @@ class Hypervisor:
         self._memory = memory
         self._definitions = {uuid: each for uuid, each in self._definitions.items() if uuid in found}
         self._signalled.intersection_update(found)
+        _remove_last(each.name for each in found.values())
         return found
 
     def _has_io_error(self, state: int, reason: int) -> bool:
@@ -194,7 +210,7 @@ class Hypervisor:
         for uuid, name in names.items():
             files = (directory / f"{name}.xml" for directory in (QEMU_STATE, QEMU_CONFIG, QEMU_CONFIG / "autostart"))
             data = (QEMU_DATA / each for each in (f"save/{name}.save", f"snapshot/{name}", f"checkpoint/{name}"))
-            stamp = _stamp(*files, *data)
+            stamp = _stamp(*files, *data, LAST_XML / f"{name}.xml")
             if uuid not in self._definitions or self._definitions[uuid][0] != stamp:
                 self._definitions.pop(uuid, None)
                 with suppress(ClusterError), self._connected() as connection:
@@ -230,7 +246,7 @@ class Hypervisor:
             {each.getName(): each.getXMLDesc(libvirt.VIR_DOMAIN_CHECKPOINT_XML_SECURE) for each in checkpoints},
             next((each.getName() for each in snapshots if each.isCurrent()), ""),
         )
-        return Copy(live, stored, definition.pack(found), backups)
+        return Copy(live, stored, definition.pack(found), backups, None if live else _last(domain.name()))
 
     # -- the checks
 

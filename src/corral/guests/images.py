@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from corral import ClusterError
 from corral.guests import definition as definitions
 from corral.guests.hook import DIRECTORY, is_below
-from corral.guests.records import Definition, Guest
+from corral.guests.records import Definition, Guest, Sighting
 
 HEADER: Final = struct.Struct(">4s4xQI")  # A qcow2 image begins with its magic, and the place of its backing file.
 PATH_MAX: Final = 1023
@@ -27,6 +27,7 @@ CHAIN_MAX: Final = 100
 SEARCH_MAX: Final = 2000  # The search for an overlay looks at so many names on each datastore.
 SNAPSHOT_S: Final = 600  # An overlay is created at most this long before the last write to the disk below it.
 LAG_S: Final = 60  # The time of an overlay with data is at most this much older than that of the disk below it.
+SWITCH_S: Final = 10  # The time of a file, and libvirt's report of a snapshot, may each be some seconds behind.
 NEWER: Final = "the overlay {} may have newer data than its disk; remove it if it is not in use"
 
 
@@ -186,10 +187,15 @@ def overlays(definition: Definition, in_use: Collection[str]) -> Iterator[str]:
                     yield path
 
 
-def late_overlay(guest: Guest, mountpoint: str, in_use: Collection[str]) -> str:
-    """Searches a datastore for an overlay of a guest's disk that is newer than its record. Returns a sentence about it,
-    or "". An older overlay is harmless, because the home has seen since then that the guest does not use it. So is one
-    whose disk was written later, because a guest writes only to the top of a chain."""
+def last_in_use(disk: str, guest: Guest, seen: Sighting) -> float:
+    """Returns the last time of day at which an image is known to have been a guest's disk. `seen` is from its home."""
+    return max(guest.recorded_at, seen.at - SWITCH_S) if disk in seen.images else guest.recorded_at
+
+
+def late_overlay(guest: Guest, seen: Sighting, mountpoint: str, in_use: Collection[str]) -> str:
+    """Searches a datastore for an overlay of a guest's disk that is newer than `last_in_use`. Returns a sentence about
+    it, or "". An older overlay is harmless, because the home has seen since then that the guest does not use it. So is
+    one whose disk was written later, because a guest writes only to the top of a chain."""
     known = guest.definition
     written = {path: os.path.getmtime(path) for path in known.disks.values() if os.path.exists(path)}
     created = min(written.values(), default=guest.recorded_at) - SNAPSHOT_S
@@ -197,7 +203,7 @@ def late_overlay(guest: Guest, mountpoint: str, in_use: Collection[str]) -> str:
     for path in _without(_in_changed_directories(mountpoint, created), harmless):
         with suppress(OSError):
             changed = os.path.getmtime(path)
-            disks = [disk for disk, at in written.items() if changed >= max(at - LAG_S, guest.recorded_at)]
+            disks = [disk for disk, at in written.items() if changed >= max(at - LAG_S, last_in_use(disk, guest, seen))]
             if disks and (below := backing_file(path)) and any(os.path.samefile(below, each) for each in disks):
                 return NEWER.format(path)
     return ""

@@ -62,6 +62,7 @@ class Ledger:
         self._edits: Final = state / "edits"
         self._promise: Final = runtime / "promise"
         self._confirmations: Final = runtime / "confirmations"
+        self._unhalted: Final = runtime / "unhalted"
         self._cached: tuple[int | None, dict[str, Entry]] = None, {}
 
     def entries(self) -> dict[str, Entry]:
@@ -124,6 +125,15 @@ class Ledger:
 
     def set_confirmations(self, times: Mapping[str, float]) -> None:
         _replace(self._confirmations, msgspec.json.encode(times))
+
+    def unhalted_in(self) -> int:
+        """Returns the last incarnation of corrald in which no guest was halted, or 0."""
+        with suppress(OSError, ValueError):
+            return int(self._unhalted.read_bytes())
+        return 0
+
+    def set_unhalted_in(self, incarnation: int) -> None:
+        _replace(self._unhalted, b"%d" % incarnation)
 
 
 def _replace(path: Path, content: bytes) -> None:

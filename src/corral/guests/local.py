@@ -10,6 +10,7 @@ from typing import Final, NamedTuple, final
 from msgspec.structs import replace
 
 import corral
+from corral.guests.definition import digest
 from corral.guests.hypervisor import Hypervisor
 from corral.guests.ledger import Entry, Ledger
 from corral.guests.qemu import Qemus
@@ -71,6 +72,7 @@ class LocalHost:
         self._table: dict[str, str] = {}
         self._search_is_due = True
         self.confirmations: dict[str, float] = {}
+        self.unhalted_in = ledger.unhalted_in()
         self._io_errors: dict[str, str] = {}
         self.seen = Observation(None, {})
         self._libvirt_problem = "its libvirt has not answered yet"
@@ -159,6 +161,20 @@ class LocalHost:
         self.seen, self._libvirt_problem = seen, problem
         return seen
 
+    async def testify(self) -> Testimony | None:
+        """Returns the report from which the other hosts write the records for this one. It has the images of each
+        guest, so that none restarts from a former image (GUEST-4). After a reboot, only the stored ones are known."""
+        testimony, domains = await self.observe()
+        boots = {uuid: entry.boot for uuid, entry in self.entries.items() if uuid in domains}
+        images = {}
+        with suppress(corral.ClusterError, TimeoutError):
+            async with asyncio.timeout(LIBVIRT_S):
+                copies = await self._hypervisor.copies({uuid: domains[uuid].name for uuid in boots}) if boots else {}
+            for uuid, copy in copies.items():
+                if used := copy.live or (copy.last if boots[uuid] == self._machine.boot else copy.stored):
+                    images[uuid] = frozenset(map(digest, (*used.disks.values(), *used.mirrors)))
+        return testimony and replace(testimony, images=images)
+
     def _testimony(self, began: float, domains: dict[str, Domain], earlier: dict[str, Entry]) -> Testimony:
         active = frozenset(uuid for uuid, domain in domains.items() if not domain.end)
         ends = {uuid: domain.end for uuid, domain in domains.items() if domain.end}
@@ -233,6 +249,13 @@ class LocalHost:
         }
         self._ledger.set_confirmations(self.confirmations)
         self._ledger.wake_keeper()
+
+    def note_incarnation(self, incarnation: int) -> None:
+        """Notes the present incarnation of corrald in `unhalted_in`, unless a guest is halted."""
+        if not self.promise.halted and incarnation != self.unhalted_in:
+            self.unhalted_in = incarnation
+            with suppress(OSError):
+                self._ledger.set_unhalted_in(incarnation)
 
     def note_end(self, uuid: str, end: End | None) -> None:
         """Notes how a protected guest has ended. An `end` of None means that the guest runs."""

@@ -29,7 +29,7 @@ import msgspec
 import corral
 from corral.guests import hook
 from corral.guests.admission import Admission
-from corral.guests.hypervisor import Hypervisor, load_libvirt
+from corral.guests.hypervisor import LAST_XML, Hypervisor, load_libvirt
 from corral.guests.keeper import ISOLATION_S, Keeper, Tools
 from corral.guests.ledger import Ledger
 from corral.guests.local import EVACUATION_S, Machine
@@ -45,7 +45,14 @@ SYSTEM_PYTHON: Final = "/usr/bin/python3"
 HOOK_TEXT: Final = """\
 #!/bin/sh
 # `corral guest serve` writes this file. Remove it only when no guest is protected.
-case "$2" in prepare | migrate) [ ! -e {program} ] || exec {python} -I -S {program} {socket} "$2" ;; esac
+last={last}/$1.xml
+case "$2" in
+prepare | migrate) [ ! -e {program} ] || exec {python} -I -S {program} {socket} "$2" ;;
+# Keep the XML with which QEMU has ended. A refused start has "stopped" without "start", and must not replace it.
+start) true > "$last" ;;
+stopped) [ ! -e "$last" ] || [ -s "$last" ] || cat > "$last" ;;
+esac
+exit 0
 """
 HOST_MEMORY: Final = 1 << 30  # The host keeps so many bytes for itself, or a quarter if that is less.
 RECONNECT_S: Final = 3600
@@ -127,7 +134,7 @@ def serve(settings: Settings, open_watchdog: Callable[[str, int], corral.Watchdo
     """Runs the keeper process, with the service as its child, until SIGTERM. Raises ClusterError and OSError. After an
     error or a crash, an armed watchdog stays armed."""
     load_libvirt()
-    for directory in (STATE, RUNTIME):
+    for directory in (STATE, RUNTIME, LAST_XML):
         directory.mkdir(0o700, exist_ok=True)
     with (RUNTIME / "lock").open("a+") as lock:
         _install_hook()  # This may fail, so it comes before another keeper is replaced.
@@ -162,9 +169,12 @@ def _install_hook() -> None:
         "python": SYSTEM_PYTHON if is_confined else sys.executable,
         "program": hook.__file__,
         "socket": str(RUNTIME / "hook"),
+        "last": str(LAST_XML),
     }
     text, is_new = HOOK_TEXT.format(**{name: shlex.quote(word) for name, word in words.items()}), not HOOK.exists()
     if is_new or HOOK.read_text() != text:
+        for each in LAST_XML.iterdir():  # Another version of the hook may have missed a start.
+            each.unlink(missing_ok=True)
         HOOK.parent.mkdir(0o755, parents=True, exist_ok=True)
         (new := HOOK.parent.with_name("corral.new")).write_text(text)
         new.chmod(0o755)

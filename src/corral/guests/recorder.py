@@ -32,6 +32,7 @@ from corral.guests.records import (
     Finding,
     Guest,
     Records,
+    Sighting,
 )
 from corral.guests.store import Store
 
@@ -48,7 +49,7 @@ class Recorder:
 
     It skips the guests in `busy`, because a command is changing their definitions. It defines no snapshots in libvirt
     for the guests in `migrating`. It examines the files of the guests in `suspicious` once more. `findings` has its
-    errors, and the edits that it has kept."""
+    errors, and the edits that it has kept. `sighting` has the images that it has last seen in use."""
 
     def __init__(self, hypervisor: Hypervisor, store: Store, local: LocalHost, ledger: Ledger) -> None:
         self._hypervisor: Final = hypervisor
@@ -61,10 +62,11 @@ class Recorder:
         self._examinations: Final[dict[str, tuple[Definition, asyncio.Future[Definition | None]]]] = {}
         self._errors: dict[str, Finding] = {}
         self.findings: tuple[Finding, ...] = ()
+        self.sighting = Sighting()
 
-    async def definitions(self, me: int, records: Records, seen: Observation) -> dict[str, Definition]:
+    async def definitions(self, me: int, records: Records, seen: Observation, at: float) -> dict[str, Definition]:
         """Returns the definitions that this host should record. New disks are returned even if there is no time to
-        examine them, so that no guest restarts from its former disks (GUEST-4)."""
+        examine them, so that no guest restarts from its former disks (GUEST-4). `at` is the present time of day."""
         guests = (guest for uuid, guest in records.guests.items() if uuid not in self.busy and seen.testimony)
         own = {guest.uuid: guest for guest in guests if _is_own(guest, me, seen)}
         self.suspicious.intersection_update(own)
@@ -73,18 +75,30 @@ class Recorder:
         self._errors, found = {}, dict[str, Definition]()
         with suppress(corral.ClusterError, OSError):
             async with asyncio.timeout(LIMIT_S):
-                await self._collect(found, me, own, records, seen)
+                await self._collect(found, me, own, records, seen, at)
         return found
 
     async def _collect(
-        self, found: dict[str, Definition], me: int, own: Mapping[str, Guest], records: Records, seen: Observation
+        self,
+        found: dict[str, Definition],
+        me: int,
+        own: Mapping[str, Guest],
+        records: Records,
+        seen: Observation,
+        at: float,
     ) -> None:
         """Adds the definitions of the guests in `own` to `found`, which is safe to record whenever this is
         cancelled."""
         names = {uuid: seen.domains[uuid].name for uuid in own if uuid in seen.domains}
         copies = await self._hypervisor.copies(names) if names else {}
         copies = {uuid: it for uuid, it in copies.items() if seen.domains[uuid].is_up == (it.live is not None)}
+        running = (each.live for each in copies.values() if each.live)
+        self.sighting = Sighting(at, frozenset(path for each in running for path in each.disks.values()))
         own = {uuid: _with_stop(guest, me, seen) for uuid, guest in own.items()}
+        for uuid in [*copies]:
+            if moved := _moved_before_failure(own[uuid], me, copies[uuid]):
+                found[uuid] = moved
+                del copies[uuid]
         coming = {uuid: new for uuid, it in copies.items() if (new := _coming(own[uuid], me, it))}
         found |= {uuid: new for uuid, it in coming.items() if (new := _unexamined(own[uuid], me, it))}
         unchanged = []
@@ -250,6 +264,17 @@ def _with_stop(guest: Guest, me: int, seen: Observation) -> Guest:
     """Applies a stop on purpose to the definition in a record that does not have this stop yet."""
     is_stopped = guest.runner_on(me) and seen.testimony and seen.testimony.ends.get(guest.uuid) is End.STOPPED
     return replace(guest, definition=rules.after_stop(guest.definition)) if is_stopped else guest
+
+
+def _moved_before_failure(guest: Guest, me: int, copy: Copy) -> Definition | None:
+    """Returns the definition to record for a failed guest whose QEMU has ended with other images than the recorded
+    ones, and otherwise None (GUEST-4). After a failed start, `copy.last` may be from an earlier run, and is ignored."""
+    old, own = guest.definition, guest.runner_on(me)
+    has_just_failed = old.was_running and ((own and own.is_up) or old.obstacle == rules.UNRECORDED)
+    if not has_just_failed or copy.last is None or not definitions.replaces_disk(copy.last, old):
+        return None
+    new = definitions.to_record(old, copy._replace(live=definitions.with_disks_of(copy.last, old)))
+    return new and _unexamined(guest, me, new)
 
 
 def _is_recorded_as_seen(guest: Guest, me: int, copy: Copy) -> bool:

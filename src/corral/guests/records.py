@@ -81,12 +81,13 @@ class Definition(msgspec.Struct, frozen=True):
 class Copy(NamedTuple):
     """A guest as the libvirt of one host reports it. `live` is the running definition, or None for an inactive guest.
     `stored` is the persistent definition, or None for a transient guest. `backups` has the files to which a running
-    backup writes."""
+    backup writes. `last` is the running definition with which an inactive guest has ended, if that is known."""
 
     live: Definition | None
     stored: Definition | None
     snapshots: bytes = b""
     backups: tuple[str, ...] = ()
+    last: Definition | None = None
 
 
 class Runner(msgspec.Struct, frozen=True):
@@ -175,6 +176,14 @@ class Records(NamedTuple):
         return {path for guest in others for path in guest.definition.disks.values()}
 
 
+class Sighting(msgspec.Struct, frozen=True):
+    """The images that the running guests of a host used as their disks at the time of day `at`, or later. An overlay of
+    such an image that has not changed since then has no data of its guest."""
+
+    at: float = 0
+    images: frozenset[str] = frozenset()
+
+
 class Domain(NamedTuple):
     """A guest in the libvirt of this host. `end` is None while it is active. `is_up` is False while an active guest
     starts, ends, is paused for a migration, or is halted. `has_io_error` is set while QEMU pauses it for a failed
@@ -189,11 +198,13 @@ class Domain(NamedTuple):
 
 
 class Testimony(msgspec.Struct, frozen=True):
-    """The report of a host about its guests, by UUID. The host has asked its libvirt no earlier than `at`."""
+    """The report of a host about its guests, by UUID. The host has asked its libvirt no earlier than `at`. `images` has
+    the digests of the paths to which each guest writes, or has written last."""
 
     at: float
     active: frozenset[str]
     ends: dict[str, End]
+    images: dict[str, frozenset[str]] = {}
 
 
 # These are the kinds of a Finding. A reader ignores a kind that it does not know.

@@ -14,11 +14,12 @@ from typing import Final
 from msgspec.structs import replace
 
 from corral import ClusterError
-from corral.guests.definition import replaces_disk
+from corral.guests.definition import digest, replaces_disk
 from corral.guests.records import Definition, End, Guest, Host, Runner, Wanted
 
 Label = Callable[[int], str]  # It returns the name of a node.
 
+UNRECORDED: Final = "its host has reported a change of its disks, and could not record it"
 REASONS: Final = {
     End.MIGRATED: "it has left {} in a migration that no other host has completed",
     End.CRASHED: "its QEMU has crashed or was killed on {}",
@@ -118,6 +119,18 @@ def end_in_testimony(guest: Guest, runner: Runner, host: Host, *, is_own: bool =
     if runner.incarnation >= host.incarnation and not is_own:  # The testimony may be from an earlier boot.
         return None
     return end if end in (End.STOPPED, End.MIGRATED, End.EVACUATED) else End.LOST
+
+
+def with_reported_images(guest: Guest, runner: Runner, host: Host) -> Guest:
+    """Returns the record with an obstacle to a restart if the home of the guest reports an image that the record lacks
+    (GUEST-4). The home removes that obstacle when it can write the records again."""
+    known, testimony = guest.definition, host.testimony
+    if testimony is None or known.obstacle or guest.home != host.node or not runner.is_up:
+        return guest
+    stored = known.stored_disks if known.stored_disks and runner.boot != host.boot else {}
+    recorded = {*map(digest, (*known.disks.values(), *stored.values()))}
+    is_known = recorded.issuperset(testimony.images.get(guest.uuid, ()))
+    return guest if is_known else replace(guest, definition=replace(known, obstacle=UNRECORDED))
 
 
 def ended(guest: Guest, runner: Runner, end: End, label: Label) -> Guest:

@@ -1,7 +1,7 @@
 """The service of one host. It gives the engine its facts, and carries out the plan.
 
-Only `_restart` and the starts use the datastore. If that hangs, the other loops go on, and send the testimony of this
-host to the other hosts, which then write the records for it.
+Only `_restart` and the starts use the records. If their datastore hangs, the other loops go on, and send the testimony
+of this host to the other hosts, which then write the records for it.
 """
 
 import asyncio
@@ -32,6 +32,7 @@ SETTLE_S: Final = 30
 CONFIRMED_S: Final = 5  # The keeper acts on a confirmation within this time.
 STUCK_S: Final = 10  # The datastore counts as hanging after this time.
 VALID_S: Final = 60
+SIGHTING_S: Final = 60
 TRIES: Final = 20  # A change of a record is repeated so often if other hosts change it too.
 REPORTERS: Final = 2
 NOT_READ: Final = "it has not read the records yet"
@@ -74,7 +75,6 @@ class Service:
         self._members: corral.Members
         self._publishing: asyncio.Task[None]
         self._incarnation = 0
-        self._unhalted_in = 0  # This is the last incarnation of corrald in which no guest was halted.
         self._off: dict[int, int] = {}
         self._fencing: set[int] = set()
         self.starting: set[str] = set()
@@ -97,7 +97,7 @@ class Service:
             self._publishing = tasks.create_task(self._publish())
             loops = self._restart(), self._watch_libvirt(), self._watch_mounts(), self._watch_mount_table()
             checks = self.local.retry_io(), self.checker.watch_guests(), self.checker.watch_hosts()
-            for loop in (*loops, *checks, self.peers.run(answer)):
+            for loop in (*loops, *checks, self._store_sightings(), self.peers.run(answer)):
                 tasks.create_task(loop)
             async for members in changes:
                 self._saw(members)
@@ -164,7 +164,7 @@ class Service:
                 if self.machine.clock() >= looked_at + (STATE_S if self.me.takes_guests else BUSY_S):
                     looked_at = self.machine.clock()
                     await self._look(self.local.read_state)
-                testimony = None if self.me.has_records else (await self.local.observe()).testimony
+                testimony = None if self.me.has_records else await self.local.testify()
                 await self.peers.announce(replace(me := self.me, testimony=testimony))
                 shown = status.HostStatus(me, self.peers.pid, self._guests if me.has_records else ())
                 if me.problem and (published[0] is None or me.problem != published[0].host.problem) and not me.is_away:
@@ -192,6 +192,15 @@ class Service:
             if self.local.needs_mounts():
                 with suppress(corral.ClusterError):
                     await self._look(self.local.find_mounts)
+
+    async def _store_sightings(self) -> None:
+        """Regularly stores which images are in use here, so that an unused overlay of one blocks no restart. A failed
+        write is harmless, because the earlier sighting stays true."""
+        while True:
+            await asyncio.sleep(SIGHTING_S)
+            if self.recorder.sighting.images and self.me.has_records:
+                with suppress(OSError):
+                    await self.store.write_sighting(self._members.me, self.recorder.sighting)
 
     async def _look(self, observe: Callable[[], Awaitable[None]]) -> None:
         """Calls `observe`, and requests a step of the engine if the state of this host has changed."""
@@ -235,7 +244,7 @@ class Service:
         seen = await self.local.observe()
         self._store_since = self.machine.clock()
         time_of_day = self.machine.time_of_day()  # The definitions may lack any change after this time (GUEST-4).
-        found = await self.recorder.definitions(self._members.me, records, seen)
+        found = await self.recorder.definitions(self._members.me, records, seen, time_of_day)
         await self._note_running(records, seen)
         now = self.machine.clock()
         host, members, fences = await self._cluster.host(), await self._cluster.members(), await self._cluster.fences()
@@ -282,8 +291,7 @@ class Service:
         more continues too, if this host has stayed a member and so still has the locks of its images. Returns whether a
         write was attempted."""
         me, has_written = self._members.me, False
-        if not self.local.promise.halted:
-            self._unhalted_in = self._incarnation
+        self.local.note_incarnation(self._incarnation)
         for uuid, name in self.local.promise.halted.items():
             guest, entry = records.guests.get(uuid), self.local.entries.get(uuid)
             if uuid in records.damaged or entry is None:
@@ -293,7 +301,7 @@ class Service:
             own = None if guest is None else guest.runner_on(me)
             if guest is not None and (own is None or own.boot != self.machine.boot):
                 self.local.kill(name, "another host may have started it")
-            elif own is None and self._incarnation > max(entry.incarnation, self._unhalted_in):
+            elif own is None and self._incarnation > max(entry.incarnation, self.local.unhalted_in):
                 self.local.kill(name, "this host has left the cluster meanwhile, so another one may have started it")
             elif own and any(each.node == me and each.incarnation >= own.incarnation for each in fences):
                 self.local.kill(name, "this host was fenced")

@@ -22,7 +22,7 @@ import msgspec
 from corral import ClusterError
 from corral.guests import images
 from corral.guests.hook import DIRECTORY
-from corral.guests.records import Definition, Guest, Records
+from corral.guests.records import Definition, Guest, Records, Sighting
 from corral.guests.threads import Threads
 
 UUID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
@@ -32,6 +32,7 @@ REREAD_S: Final = 120  # An edit in place leaves the directory alone, and is fou
 SEARCH_S: Final = 1  # A start waits so long for a search of the datastores that it does not need, which may hang.
 
 _in_thread: Final = Threads(1)
+_for_sightings: Final = Threads(1)  # A frozen datastore delays writes, and the records must still be read.
 # The images may be on other datastores, which can hang while that of the records works.
 _for_times: Final = Threads(1)
 _for_starts: Final = Threads(4)
@@ -156,6 +157,23 @@ class Store:
         with self._locked() as directory:
             _write(directory / "mark", b"\n")
 
+    @_for_sightings
+    def write_sighting(self, node: int, sighting: Sighting) -> None:
+        """Stores the sighting of a host. It writes in place, because a change of the directory would make all hosts
+        compare all records. zlib detects a torn write, and ignores the rest of a longer content."""
+        with open(os.open(self._directory() / f"sighting.{node}", os.O_WRONLY | os.O_CREAT, 0o600), "wb") as file:
+            file.write(zlib.compress(msgspec.json.encode(sighting)))
+            file.flush()
+            os.fsync(file.fileno())
+
+    @_in_thread
+    def sighting(self, node: int) -> Sighting:
+        """Returns the last sighting of a host, or an empty one if that cannot be read."""
+        with suppress(OSError, zlib.error, msgspec.DecodeError):
+            packed = (self._directory() / f"sighting.{node}").read_bytes()
+            return msgspec.json.decode(zlib.decompress(packed), type=Sighting)
+        return Sighting()
+
     @contextmanager
     def _locked(self) -> Iterator[Path]:
         directory = self._directory()
@@ -175,11 +193,13 @@ class Store:
     async def is_successor(self, new: Definition, guest: Guest, places: Mapping[str, str]) -> bool:
         return await self._for_images[images.likely_datastores(new, places)](images.is_successor)(new, guest)
 
-    async def late_overlay(self, guest: Guest, places: Mapping[str, str], in_use: Collection[str]) -> str:
+    async def late_overlay(
+        self, guest: Guest, seen: Sighting, places: Mapping[str, str], in_use: Collection[str]
+    ) -> str:
         async def search(mountpoint: str) -> str:
             with suppress(TimeoutError):
                 async with asyncio.timeout(None if places[mountpoint] in guest.definition.datastores else SEARCH_S):
-                    return await self._for_searches[mountpoint](images.late_overlay)(guest, mountpoint, in_use)
+                    return await self._for_searches[mountpoint](images.late_overlay)(guest, seen, mountpoint, in_use)
             return ""
 
         return max(await asyncio.gather(*map(search, places)), default="")

@@ -1,8 +1,10 @@
 """Stories in which the work of an operator meets a fault: changed disks, drains, and the end of a protection."""
 
 import asyncio
+from contextlib import contextmanager
 from functools import partial
 from itertools import product
+from unittest.mock import AsyncMock
 
 import pytest
 from msgspec.structs import replace
@@ -22,6 +24,15 @@ async def drain(host):
 
 def findings_of(host):
     return [each.kind for each in host.service.me.findings]
+
+
+@contextmanager
+def records_lost(world, host):
+    """The datastore of the records fails on one host, and that of the images works."""
+    store = host.service.store
+    store.read = AsyncMock(side_effect=OSError("the mount has failed"))
+    yield
+    del store.read
 
 
 async def copy_and_define_again(host, name):
@@ -136,7 +147,8 @@ async def a_halted_guest_continues_when_its_damaged_record_is_removed(world):
     world.records["g"] = "it is damaged"
     with faults.switch_reboots(world, None):
         await asyncio.sleep(90)
-    await asyncio.sleep(30)
+    with faults.service_crashes(world, world.hosts[1]):
+        await asyncio.sleep(30)
     assert not world.executing("g")
     await world.hosts[2].request("unprotect", "g")
     await runs_within(world, "g", 10)
@@ -324,6 +336,7 @@ async def a_crash_after_an_unrecorded_snapshot_or_merge_needs_no_operator(world)
         with faults.service_stopped(world, host):
             await asyncio.sleep(5)
             await virsh(host, "switch_image", "g", image)
+            host.libvirt.domains["g"].last = None  # QEMU has started before the hook was installed.
             host.libvirt.crash(host.libvirt.domains["g"])
         await runs_within(world, "g", 30)
         await asyncio.sleep(5)
@@ -428,7 +441,67 @@ async def a_snapshot_during_a_slow_step_is_newer_than_the_record(world):
     assert world.records["g"].recorded_at < written_at, "GUEST-4: the search would pass over the overlay"
 
 
+async def a_move_that_was_never_seen_outlasts_its_former_definition(world):
+    host = world.hosts[1]
+    for name, fault in (("stopped", faults.service_stopped), ("hangs", faults.service_hangs), ("blind", records_lost)):
+        await world.add_guest(name, 1)
+        with fault(world, host):
+            await asyncio.sleep(5)
+            former = await copy_and_define_again(host, name)
+            host.libvirt.crash(host.libvirt.domains[name])
+            await asyncio.sleep(10)
+        await runs_within(world, name, 60)
+        assert former in host.edits.values(), "GUEST-9"
+
+
+async def a_host_without_the_records_reports_a_move(world):
+    host = world.hosts[1]
+    for name in ("crashes", "dies", "unchanged"):
+        await world.add_guest(name, 1)
+    with records_lost(world, host):
+        for name in ("crashes", "dies"):
+            await virsh(host, "switch_image", name, f"/data/new/{name}")
+        host.libvirt.crash(host.libvirt.domains["crashes"])
+        await asyncio.sleep(10)
+        host.power_off()
+    await runs_within(world, "unchanged", 110)
+    await asyncio.sleep(30)
+    assert all("could not record" in world.shown()[name].why for name in ("crashes", "dies"))
+
+
+async def a_failed_start_does_not_return_to_the_disks_of_an_earlier_run(world):
+    await world.add_guest("g", 1)
+    await world.hosts[1].request("migrate", "g", node=2)
+    await virsh(world.hosts[2], "switch_image", "g", "/data/new/g")
+    await asyncio.sleep(5)
+    libvirt = world.hosts[1].libvirt
+
+    async def admit_and_fail(*arguments):
+        del libvirt._hook
+        libvirt.domains["g"].last = libvirt.domains["g"].stored.replace("/new/", "/")
+        await libvirt._hook(*arguments)
+        raise ClusterError("its network is missing")
+
+    libvirt._hook = admit_and_fail
+    world.hosts[2].power_off()
+    await runs_within(world, "g", 130)
+
+
+async def a_foreign_overlay_of_an_idle_disk_blocks_no_restart(world):
+    await world.add_guest("g", 1)
+    await asyncio.sleep(100)
+    world.foreign_overlays["g"] = world.hosts[1].service.machine.time_of_day()
+    await asyncio.sleep(120)
+    with faults.all_power_lost(world, None):
+        world.hosts[1].boot = lambda: None
+    await runs_within(world, "g", 140)
+
+
 STORIES = (
+    a_move_that_was_never_seen_outlasts_its_former_definition,
+    a_host_without_the_records_reports_a_move,
+    a_failed_start_does_not_return_to_the_disks_of_an_earlier_run,
+    a_foreign_overlay_of_an_idle_disk_blocks_no_restart,
     an_old_definition_that_is_stored_again_starts_no_old_image,
     an_edit_of_the_disks_counts_after_a_shutdown,
     a_stop_after_a_failure_makes_no_old_definition_valid,

@@ -2,6 +2,7 @@
 
 import asyncio
 import errno
+from math import inf
 from posixpath import basename
 
 from msgspec.structs import replace
@@ -9,8 +10,9 @@ from msgspec.structs import replace
 import corral
 from corral.base.ids import MemberId
 from corral.guests import definition as definitions
+from corral.guests.images import last_in_use
 from corral.guests.ledger import Promise
-from corral.guests.records import Records
+from corral.guests.records import Records, Sighting
 
 OPTIONS = ("rw", "lost=kill", "grace=50")
 
@@ -172,7 +174,18 @@ class Store:
         is_merged = known.endswith(".overlay") and not self._world.images[guest.uuid].startswith(known)
         return is_overlay(used, known) or is_merged or used in guest.definition.mirrors
 
-    async def late_overlay(self, guest, mountpoints, in_use):
+    async def write_sighting(self, node, sighting):
+        await self.write_mark()
+        self._world.sightings[node] = sighting
+
+    async def sighting(self, node):
+        return self._world.sightings.get(node, Sighting())
+
+    async def late_overlay(self, guest, seen, mountpoints, in_use):
+        if self._world.foreign_overlays.get(guest.uuid, -inf) >= last_in_use(
+            guest.definition.disks["vda"], guest, seen
+        ):
+            return "a foreign overlay may have newer data"
         top = self._world.images[guest.uuid]
         return f"the overlay {top} may have newer data" * is_overlay(top, guest.definition.disks["vda"])
 
@@ -244,6 +257,12 @@ class Ledger:
 
     def set_confirmations(self, times):
         self._host.confirmations = dict(times)
+
+    def unhalted_in(self):
+        return self._host.unhalted_in
+
+    def set_unhalted_in(self, incarnation):
+        self._host.unhalted_in = incarnation
 
     def promise(self):
         return self._host.promise or Promise(problem="its watchdog is not tested yet")

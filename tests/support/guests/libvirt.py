@@ -32,11 +32,12 @@ def xml_of(uuid, image, mebibytes, devices=""):
 class Machine:
     """A guest in one libvirt. `qemu` is None, "paused" for a migration, or "running". `lock` is the count of the
     failures of the mount when it opened its image. `cd_lock` is that of the second datastore. `run` changes with each
-    end."""
+    end. `last` is the file in which the hook keeps the XML of an ended QEMU."""
 
     name: str
     stored: str | None = None
     live: str | None = None
+    last: str | None = None
     qemu: str | None = None
     end: End = End.UNKNOWN
     lock: int = -1
@@ -53,7 +54,8 @@ class Machine:
 
     def copy(self):
         packed = definition.pack(Snapshots(self.snapshots, self.checkpoints))
-        return Copy(self.live and parse(self.live), self.stored and parse(self.stored), packed, self.backups)
+        last = parse(self.last) if self.last and not self.live else None
+        return Copy(self.live and parse(self.live), self.stored and parse(self.stored), packed, self.backups, last)
 
 
 class Libvirt:
@@ -84,6 +86,7 @@ class Libvirt:
             self.listener(uuid, end)
 
     def _end(self, domain, end):
+        domain.last = domain.live if domain.last == "" else domain.last
         domain.live, domain.qemu, domain.end, domain.run, domain.has_job = None, None, end, domain.run + 1, False
         domain.is_halted, domain.continued_at, domain.has_io_error, domain.backups = False, None, False, ()
         if domain.stored is None:
@@ -118,6 +121,7 @@ class Libvirt:
         domain.live, run = xml, domain.run
         try:
             await self._hook("prepare", xml)
+            domain.last = ""
             await asyncio.sleep(self.world.rng.choice((0.05, 0.3)) + self.world.slow_images.get(domain.name, 0))
             await self.host.wait_usable()
             if domain.run != run or not self.world.can_open(self.host, domain, is_incoming=state == "paused"):
@@ -155,7 +159,9 @@ class Libvirt:
 
     async def define(self, xml):
         uuid = parse(xml).uuid
-        self.domains.setdefault(uuid, Machine(uuid)).stored = xml.replace(ALIAS, "")
+        self.domains.setdefault(uuid, Machine(uuid)).stored = (
+            xml.replace('"', "'").replace(" />", "/>").replace(ALIAS, "")
+        )
         self.changes += 1
 
     async def undefine(self, uuid, seen):

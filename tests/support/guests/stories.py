@@ -432,7 +432,8 @@ async def a_host_that_lacks_a_secret_is_named_and_tried_last(world):
         world.hosts[1].power_off()
         await runs_within(world, "g", 15)
         assert world.records["g"].attempts == (3,)
-        with faults.secret_lost(world, world.hosts[3]), faults.qemu_crashes(world, world.hosts[3]):
+        with faults.secret_lost(world, world.hosts[3]):
+            world.hosts[3].libvirt.crash(world.hosts[3].libvirt.domains["g"])
             await asyncio.sleep(60)
             assert {*world.records["g"].attempts} == {2, 3}
             assert "Secret not found" in world.shown()["g"].why
@@ -450,6 +451,7 @@ async def guests_of_a_group_avoid_each_other(world):
         assert {node for _, uuid, node in world.starts[3:]} == {3}, "GUEST-8"
     await asyncio.sleep(30)
     await world.hosts[1].request("drain")
+    await asyncio.sleep(1)  # The other hosts learn of the drain.
     await world.hosts[3].request("migrate", "dc1")
     assert nodes_of(world, "dc1") == [2]
 

@@ -56,7 +56,7 @@ class Host:
         world = self.world
         self.clock = Clock(virtual=world.scheduler.now, ppm=world.rng.randint(-2000, 2000))
         self.is_on, self.boots, self.mount, self.promise, self.status = True, self.boots + 1, "waiting", None, None
-        self.confirmations = {}
+        self.confirmations, self.unhalted_in = {}, 0
         self.offset = world.rng.choice((0, 0, -1e5, 1e5))  # Its time of day is wrong by so much.
         self.libvirt = Libvirt(self, self._stored)
         self.start_corrald()
@@ -213,7 +213,8 @@ class Host:
 class World:
     """`stopped` has the guests that must not be started, each with its host if it was stopped by hand. `marks` has
     the guest of each edit, snapshot and checkpoint. `scratch` has the scratch files of the backups of each guest.
-    `slow_images` has the seconds in which the images of a guest open."""
+    `slow_images` has the seconds in which the images of a guest open. `foreign_overlays` has the time of an overlay in
+    another directory that a guest does not use."""
 
     def __init__(self, seed, hosts=3, fencing="keys", story=None):
         self.rng, self.story, self.scheduler, self.loops = random.Random(seed), story, Scheduler(), []
@@ -224,6 +225,7 @@ class World:
         self.records, self.images, self.stopped, self.marks, self.scratch = {}, {}, {}, {}, {}
         self.starts, self.resets, self.active_at = [], [], 0
         self.slow_images, self.never_converge = {}, set()
+        self.foreign_overlays, self.sightings = {}, {}
 
     @property
     def now(self):

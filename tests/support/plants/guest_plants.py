@@ -197,5 +197,17 @@ PLANTS = (
         "other_directories_are_not_searched", "GUEST-4", Admission, "_fault_of_files", "if may_be_behind", "if False",
         chores.a_host_dies_just_after_a_copy_or_a_snapshot_into_another_directory,
     ),
+    Plant(
+        "the_last_disks_are_ignored", "GUEST-4", recorder, "_moved_before_failure", "copy.last is None", "True",
+        chores.a_move_that_was_never_seen_outlasts_its_former_definition,
+    ),
+    Plant(
+        "the_disks_of_an_earlier_run_count", "GUEST-4", recorder, "_moved_before_failure", "own.is_up", "True",
+        chores.a_failed_start_does_not_return_to_the_disks_of_an_earlier_run,
+    ),
+    Plant(
+        "reported_images_are_ignored", "GUEST-4", rules, "with_reported_images", "if is_known", "if True",
+        chores.a_host_without_the_records_reports_a_move,
+    ),
 )  # fmt: skip
 BY_BUG = {each.bug: each for each in PLANTS}

@@ -12,7 +12,7 @@ import pytest
 from msgspec.structs import replace
 
 from corral.guests import definition, hook, images, ledger, store, tpm
-from corral.guests.records import Copy, Guest
+from corral.guests.records import Copy, Guest, Sighting
 from corral.guests.store import Store
 from tests.unit.guests.domains import UUID, xml_with
 
@@ -166,7 +166,9 @@ def test_a_late_overlay_is_found_in_any_directory(tmp_path, monkeypatch):
     """GUEST-4"""
 
     def search(guest, *in_use):
-        return asyncio.run(Store().late_overlay(guest, {str(tmp_path / "gone"): "gone", str(tmp_path): "data"}, in_use))
+        return asyncio.run(
+            Store().late_overlay(guest, Sighting(), {str(tmp_path / "gone"): "gone", str(tmp_path): "data"}, in_use)
+        )
 
     (tmp_path / "a/b").mkdir(parents=True)
     qcow2(tmp_path / "a/b/merged", base := qcow2(tmp_path / "web"))
@@ -191,7 +193,29 @@ def test_an_overlay_is_harmless_if_its_own_disk_was_written_later(tmp_path, age,
     guest = Guest(replace(GUEST.definition, disks={"vda": str(busy), "vdb": str(idle)}), 1, recorded_at=1000)
     os.utime(idle, (0, 1000))
     os.utime(qcow2(tmp_path / "backups/monday", busy), (0, time.time() - age))
-    assert (images.late_overlay(guest, str(tmp_path), ()) == "") == is_harmless
+    assert (images.late_overlay(guest, Sighting(), str(tmp_path), ()) == "") == is_harmless
+
+
+def test_an_overlay_is_harmless_if_its_disk_was_seen_in_use_later(kept, tmp_path):
+    """GUEST-2, GUEST-4"""
+
+    def blocks():
+        return bool(images.late_overlay(guest, asyncio.run(kept.sighting(1)), str(tmp_path), ()))
+
+    guest = recorded(tmp_path, base := qcow2(tmp_path / "web"))
+    qcow2(tmp_path / "monday", base)
+    assert blocks()
+    for seconds, image, is_doubtful in ((60, f"{base}.another-image", True), (1, base, True), (60, base, False)):
+        asyncio.run(kept.write_sighting(1, Sighting(time.time() + seconds, frozenset([str(image)]))))
+        assert blocks() == is_doubtful
+    os.truncate(tmp_path / ".guests/sighting.1", 20)
+    assert blocks()
+
+
+def test_the_last_disks_of_a_guest_do_not_remove_its_password():
+    known = definition.parse(xml_with(disk("/a") + "<graphics passwd='secret'/>"))
+    new = definition.with_disks_of(definition.parse(xml_with(disk("/b") + "<graphics/>")), known)
+    assert (new.disks, "secret" in new.xml) == ({"vda": "/b"}, True)
 
 
 def test_the_search_leaves_an_image_alone_that_is_in_use_through_a_link(tmp_path, monkeypatch):
@@ -200,7 +224,7 @@ def test_the_search_leaves_an_image_alone_that_is_in_use_through_a_link(tmp_path
     guest, other = recorded(tmp_path, qcow2(tmp_path / "web")), qcow2(tmp_path / "other")
     asked, stat = [], os.stat
     monkeypatch.setattr(os, "stat", lambda path, **options: asked.append(path) or stat(path, **options))
-    images.late_overlay(guest, str(tmp_path), [f"{tmp_path}/images/other"])
+    images.late_overlay(guest, Sighting(), str(tmp_path), [f"{tmp_path}/images/other"])
     assert str(tmp_path) in asked
     assert str(other) not in asked
 

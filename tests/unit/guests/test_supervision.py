@@ -1,11 +1,13 @@
-"""The keeper's watch over the process of the service."""
+"""The keeper's watch over the process of the service, and the hook that it installs."""
 
 import asyncio
+import subprocess
 import sys
 from types import SimpleNamespace
 
-from corral.guests import main
+from corral.guests import hypervisor, main
 from corral.guests.ledger import Promise
+from tests.unit.guests.domains import xml_with
 
 # The first run hangs after its first sign of life, and the second one ends well.
 SERVICE = """#!/bin/sh
@@ -24,3 +26,27 @@ def test_a_slow_start_is_awaited_and_a_later_silence_is_not(tmp_path, monkeypatc
     (stopped := asyncio.Event()).set()
     asyncio.run(asyncio.wait_for(main._supervise({}, stopped, SimpleNamespace(promise=Promise())), 30))
     assert (tmp_path / "service.log").read_text() == "started\n" * 2
+
+
+def test_the_hook_keeps_the_xml_with_which_qemu_has_ended(tmp_path, monkeypatch):
+    def kept_after(operation, mark):
+        subprocess.run([main.HOOK, name, operation], input=xml_with(name=mark), text=True, check=True)
+        return (found := hypervisor._last(name)) and found.name
+
+    name, last = "it's $(a) *", tmp_path / "last xml"
+    last.mkdir()
+    monkeypatch.setattr(main, "HOOK", tmp_path / "qemu.d/corral")
+    monkeypatch.setattr(main, "_systemctl", lambda *_: "")
+    for module in (main, hypervisor):
+        monkeypatch.setattr(module, "LAST_XML", last)
+    main._install_hook()
+    assert kept_after("stopped", "refused") is None
+    for run in ("first", "second"):
+        assert kept_after("start", "begun") is None
+        hypervisor._remove_last([])
+        assert kept_after("stopped", run) == run
+        hypervisor._remove_last([name])
+        assert kept_after("stopped", "refused") == run
+    hypervisor._remove_last([])
+    last.rmdir()
+    assert kept_after("start", "without the directory") is None
