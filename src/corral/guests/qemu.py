@@ -24,6 +24,7 @@ FLOCK: Final = struct.Struct("hhqqi4x")
 HALTING: Final = 1 << signal.SIGSTOP - 1 | 1 << signal.SIGKILL - 1
 PENDING: Final = 28  # This field after the name in /proc/PID/task/TID/stat has the pending signals of that thread.
 LOOKS: Final = 5
+ESCAPES: Final = str.maketrans({"&": "&amp;", "<": "&lt;", ">": "&gt;", "'": "&apos;", '"': "&quot;"})
 
 _tgkill: Final = getattr(ctypes.CDLL(None), "tgkill", lambda *_: None)  # Without it, `is_halted` fails.
 _in_thread: Final = Threads(1)
@@ -38,8 +39,14 @@ def status_of(name: str) -> bytes:
 
 
 def _pid_of(name: str) -> int:
-    """Returns the pid of the QEMU of a guest, or 0."""
-    with suppress(FileNotFoundError), (QEMU_STATE / f"{name}.pid").open("rb") as file:
+    """Returns the pid of the QEMU of a guest, or 0. libvirt escapes the name as XML for the pid file, but does not
+    document that. So the plain name is tried too, unless it could be the escaped name of another guest."""
+    escaped = name.translate(ESCAPES)
+    return _holder_of(f"{escaped}.pid") or (0 if ";" in name else _holder_of(f"{name}.pid"))
+
+
+def _holder_of(pid_file: str) -> int:
+    with suppress(FileNotFoundError), (QEMU_STATE / pid_file).open("rb") as file:
         kind, *_, pid = FLOCK.unpack(fcntl.fcntl(file, fcntl.F_GETLK, FLOCK.pack(fcntl.F_WRLCK, 0, 0, 0, 0)))
         return 0 if kind == fcntl.F_UNLCK else max(0, int(pid))
     return 0

@@ -60,6 +60,15 @@ def test_a_guest_is_halted_although_its_main_thread_waits_in_the_kernel(guest):
     until(goes_on, "the guest to continue")
 
 
+def test_a_guest_with_quotes_and_markup_in_its_name_is_found(guest, tmp_path):
+    """GUEST-1. Otherwise an isolated host would not halt it."""
+    name, escaped, qemus = 'it\'s <"R&D">', "it&apos;s &lt;&quot;R&amp;D&quot;&gt;", qemu.Qemus()
+    pid_file = (tmp_path / "web.pid").rename(tmp_path / f"{escaped}.pid")
+    assert (qemus.exists(name), qemus.exists(escaped)) == (True, False)
+    pid_file.rename(tmp_path / f"{name}.pid")
+    assert qemus.exists(name)
+
+
 def test_only_the_holder_of_a_pid_file_is_killed(guest, tmp_path):
     qemus = qemu.Qemus()
     (tmp_path / "ended.pid").write_text(str(os.getpid()))
