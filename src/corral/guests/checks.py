@@ -38,6 +38,7 @@ LOOK_S: Final = 5
 LIMIT_S: Final = 30
 TEXTS_MAX: Final = 100  # A host reports so many different reasons, so that its status stays small.
 TOO_MANY: Final = "it has too many snapshots and checkpoints for its record; delete some"
+NO_QEMU: Final = "it cannot find the QEMU of the guest {} by its pid file, so it could not halt that guest"
 MORE: Final = "the host has too many reasons to report them all; remove the others to see this one"
 
 
@@ -138,6 +139,8 @@ class Checker:
             in_use = scene.records.disks_beside("")
             self._recorder.suspicious.update(await self._store.look_suspicious([g.definition for g in own], in_use))
             copies = await self._hypervisor.copies({each.uuid: each.name for each in own})
+            for uuid in (uuid for uuid, copy in copies.items() if copy.live and self._local.misses_qemu(uuid)):
+                found[uuid][UNCHECKED] = NO_QEMU.format(scene.records.guests[uuid].name)
             for uuid, reason in (await self.reasons_to_stay(list(copies.values()), scene.others)).items():
                 found[uuid][CANNOT_SEND] = reason
         return {uuid: {kind: text[:TEXT_MAX] for kind, text in each.items() if text} for uuid, each in found.items()}

@@ -111,6 +111,11 @@ class LocalHost:
         if self._machine.qemus.kill(name):
             log.error("the guest %r is killed, because %s", name, reason)
 
+    def misses_qemu(self, uuid: str) -> bool:
+        """Returns whether libvirt runs a guest whose QEMU the keeper would not find."""
+        domain = self.seen.domains.get(uuid)
+        return domain is not None and domain.is_up and not self._machine.qemus.exists(domain.name)
+
     def places(self) -> dict[str, str]:
         """Returns the datastore of each mount point that has not failed, also of bind mounts."""
         known = self._datastores

@@ -4,7 +4,7 @@ import asyncio
 from contextlib import contextmanager
 from functools import partial
 from itertools import product
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, patch
 
 import pytest
 from msgspec.structs import replace
@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from corral import ClusterError, Fenced
 from corral.guests.records import CANNOT_START, KEPT_EDIT, UNCHECKED
 from tests.support.guests import faults
+from tests.support.guests.cluster import Qemus
 from tests.support.guests.faults import virsh
 from tests.support.guests.libvirt import CD, SECRET
 from tests.support.guests.stories import nodes_of, runs_within
@@ -108,6 +109,15 @@ async def an_edit_before_a_hot_plug_is_kept(world):
     await asyncio.sleep(40)
     world.check_marks()
     assert findings_of(world.hosts[1]) == [KEPT_EDIT]
+
+
+async def a_qemu_that_cannot_be_found_is_reported(world):
+    await world.add_guest("g", 1)
+    with patch.object(Qemus, "exists", return_value=False):
+        await asyncio.sleep(310)
+        assert findings_of(world.hosts[1]) == [UNCHECKED]
+    await asyncio.sleep(40)
+    assert findings_of(world.hosts[1]) == []
 
 
 async def slow_images_delay_no_other_guest(world):
@@ -507,6 +517,7 @@ STORIES = (
     a_stop_after_a_failure_makes_no_old_definition_valid,
     a_guest_with_a_hot_plugged_disk_starts_when_its_obstacle_is_gone,
     an_edit_before_a_hot_plug_is_kept,
+    a_qemu_that_cannot_be_found_is_reported,
     slow_images_delay_no_other_guest,
     a_start_does_not_pass_over_a_home_that_records_nothing,
     a_halted_guest_continues_when_its_damaged_record_is_removed,
