@@ -143,6 +143,10 @@ class Wreck:
         block = bytearray(self._unflipped(number))
         return self.damaged.get(number) in OUTDATED and fmt.belongs(block, number, fmt.fsid_of(block))
 
+    def may_lack_commits(self) -> bool:
+        """Returns whether the damage has hit a journal of a disk that needs a replay."""
+        return self.old.has_crashed and not self.old.journals.isdisjoint(self.damaged)
+
     def is_twin(self, number: int) -> bool:
         """Returns whether a dinode of a former filesystem without an fsid has replaced one with its formal number. Its
         times prove nothing, because they come from the clocks of the nodes."""
@@ -361,7 +365,7 @@ def judge_owners(wreck: Wreck, found: dict[str, tuple[int, bytes | None]], repor
         for data in () if wreck.is_twin(number) or wreck.is_twin(parent) else wreck.old.foreign_blocks(path, content):
             is_outdated = any(map(wreck.is_outdated, file.needs | file.index if file else wreck.damaged))
             is_excused = is_outdated and (number in named or report.unnamed) and not wreck.has_witness(file, data)
-            assert is_excused, f"GFS-144 {path} of inode {number}"
+            assert is_excused or (wreck.may_lack_commits() and report.unnamed), f"GFS-144 {path} of inode {number}"
 
 
 def judge_report(wreck: Wreck, found: dict[str, tuple[int, bytes | None]], report: fsck.Report) -> None:
@@ -375,6 +379,14 @@ def judge_report(wreck: Wreck, found: dict[str, tuple[int, bytes | None]], repor
             is_told = report.unnamed or number in numbers or named & set(file.paths)
             is_hidden = hit and all(is_same) and not wreck.is_in_one_commit({number, *hit})
             assert is_told or is_hidden, f"GFS-145 {file.paths} of inode {number}"
+
+
+def judge_all(wreck: Wreck, found: dict[str, tuple[int, bytes | None]], report: fsck.Report) -> None:
+    """The model does not show which files are intact without the commits of a damaged journal."""
+    judge_owners(wreck, found, report)
+    judge_report(wreck, found, report)
+    if not wreck.may_lack_commits():
+        judge(wreck, found, report)
 
 
 def use(m: Mounted) -> dict[str, tuple[int, bytes | None]]:
@@ -431,10 +443,9 @@ def hunt(old: Aged, seed: int) -> None:
         if is_mutated or not wreck.bad & {block for file in old.model.files.values() for block in file.data}:
             m.disk.bad.clear()  # These are free blocks, or there would be a finding.
             found = use(m)
-            if not is_mutated and not (old.has_crashed and old.journals & wreck.damaged.keys()):
-                for checker in (judge_owners, judge_report, judge):
-                    checker(wreck, found, report)
-                if seed % 10 == 5:
+            if not is_mutated:
+                judge_all(wreck, found, report)
+                if seed % 10 == 5 and not wreck.may_lack_commits():
                     repair_again(m, rng, found)
     except Exception as error:
         error.add_note(

@@ -1,14 +1,17 @@
 """An intact file comes back although the journals and the bitmaps that show it are damaged too (GFS-106)."""
 
+from itertools import product
+
 import pytest
 
 from corral.api.gfs import FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE
 from corral.gfs.disk import extent
 from corral.gfs.disk import format as fmt
+from corral.gfs.tools.fsck.check import check
 from tests.support.gfs.aged import contents, fallocate, fill, owned
 from tests.support.gfs.mounted import ME, Mounted
 from tests.support.gfs.world import BLOCK
-from tests.support.gfs.wrecks import metadata_by_kind
+from tests.support.gfs.wrecks import metadata_by_kind, opened
 
 CONTENT = b"intact" * 2000
 
@@ -303,3 +306,54 @@ def test_a_dinode_that_only_a_damaged_journal_has_is_in_doubt() -> None:
     m.run(m.fs.destroy())
     files = repaired(m, journal | dict.fromkeys(lost, fmt.ZERO_BLOCK))
     assert [path for path in files if b"B" in (files[path] or b"")] == [f"/lost+found/#{lost[0]}"], "GFS-144"
+
+
+def test_a_lost_write_that_changes_no_total_hides_no_file() -> None:
+    """Only the blocks without an owner show that the result of the narrow search is incomplete."""
+    m = Mounted(4096)
+    m.touch("log")
+    m.write("removed", CONTENT)
+    m.remount()
+    old, lost = saved(m, *(each.number for each in m.volume.rgrps)), [m.volume.root, number_of(m, "removed")]
+    m.write("file", CONTENT.upper())
+    m.rm("removed")
+    forget(m)
+    m.run(m.fs.destroy())
+    assert CONTENT.upper() in repaired(m, old | dict.fromkeys(lost, fmt.ZERO_BLOCK)).values()
+
+
+def test_a_wide_search_gives_no_old_name_to_a_removed_file() -> None:
+    m = Mounted(4096)
+    m.write("removed", b"small")
+    m.touch("log")
+    m.run(m.fs.destroy())
+    m.mount(1)
+    m.rm("removed")
+    forget(m)
+    m.run(m.fs.destroy())
+    files = repaired(m, dict.fromkeys([m.volume.root, m.volume.system[b"statfs"][1]], fmt.ZERO_BLOCK))
+    assert [path for path in files if not path.startswith("/lost+found")] == ["/log"]
+
+
+@pytest.mark.interpreted
+@pytest.mark.parametrize("kind", [fmt.DINODE, fmt.LEAF, fmt.EXTENT_NODE, fmt.RGRP])
+def test_one_destroyed_block_needs_no_wide_search(kind: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Nor does a dinode of a user together with the header of a group."""
+    monkeypatch.setattr(extent, "ROOT_ITEMS", 3)
+    monkeypatch.setattr(extent, "NODE_ITEMS", 4)
+    m, stages = Mounted(4096), set()
+    m.mkdir("d")
+    for block in range(0, 40, 2):
+        m.write("d/file", b"x", block * BLOCK)
+        m.link("d/file", f"d/{block:0200}")
+    forget(m)
+    dinodes = [number_of(m, path) for path in ("/", "d", "d/file")]
+    m.run(m.fs.destroy())
+    blocks = metadata_by_kind(m.disk.content)
+    pairs = product(dinodes, blocks[kind]) if kind == fmt.RGRP else ()
+    for lost in [*zip(blocks[kind]), *pairs]:
+        damaged = opened(m.disk.content)
+        for number in lost:
+            damaged.ruin(number)
+        damaged.run(check(damaged.world, damaged.disk, progress=lambda stage, *_: stages.add(stage)))
+        assert "all blocks" not in stages, lost

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple, final
 
 from corral.gfs.cache.inode import S_IFREG
 from corral.gfs.disk import format as fmt
-from corral.gfs.disk.format import BLOCK, CLUSTER, DINODE_STATE, FREE, UNLINKED, BlockDamaged
+from corral.gfs.disk.format import BLOCK, CLUSTER, DINODE_STATE, FREE, UNLINKED, USED, BlockDamaged
 from corral.gfs.tools.fsck.admission import DOUBTFUL, VOUCHED, Admission
 from corral.gfs.tools.fsck.blocks import changed_at, number_of, stamp_of
 from corral.gfs.tools.fsck.evidence.history import History
@@ -81,6 +81,9 @@ class Adoption:
         await self._admission.examine()
         for number in filter(self._admission.has, self._found.dinodes):
             await self._extents.doubt_if_reused(number)
+            is_outdated = self._survey.claims.index_of(number) in self._groups.outdated
+            if not is_outdated and await self._groups.state(number) in (FREE, USED):
+                self._walk.freed.add(number)
         await self._directories()
         for parent, entry in self._walk.old_names:
             await self._walk.visit(parent, bytearray(entry.pack()))
@@ -422,7 +425,7 @@ class Adoption:
         """Restores or reports the files that have lost both their dinodes and their names."""
         survey, groups = self._survey, self._groups
         numbers = set(self._found.nodes)
-        for index in sorted(set(groups.differing()) - groups.doubted):
+        for index in groups.differing():
             numbers.update(filter(survey.is_unclaimed, await groups.recorded_dinodes(index)))
         for number in sorted(numbers - survey.given_up):
             if await groups.state(number) not in (None, DINODE_STATE) or not await self._is_vacant(number):
@@ -434,6 +437,6 @@ class Adoption:
             entry = Name(b"#%d" % number, survey.new_formal(), number, REGULAR)
             if await self._restore(entry, 0, error):
                 self.orphans.extend(entry.pack())
-            elif groups.trusts(number) and number not in survey.system_places:
+            elif await groups.state(number) == DINODE_STATE and number not in survey.system_places:
                 survey.given_up.add(number)
                 survey.findings.add_unnamed("inode", number, f"inode {number} is lost, and so is its name")

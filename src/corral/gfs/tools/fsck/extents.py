@@ -229,8 +229,8 @@ class FoundExtents:
         is_unchanged = not (spans or tree.gaps or tree.misplaced)
         if is_unchanged and parts.attributes_lost is not None and lacking <= fmt.XATTR_BLOCKS_MAX:
             return  # No hidden leaf is found, and the lost attributes explain the missing blocks.
-        if lacking > 0 and (tree.hides_leaves or any(gap.level > 0 for gap in tree.gaps)):
-            self._survey.lacks_leaves = True
+        if lacking > 0 and tree.has_lost_index:
+            self._survey.lacks_children = True
         if lacking or (old and unproven):  # Otherwise the number of blocks in the dinode confirms the leaves.
             self._survey.guess(inode.number, unproven)
         if lacking and self._history.may_lack_replay():  # A lost commit may have freed the missing node, and more.

@@ -13,7 +13,6 @@ from corral.gfs.disk.rgrp import Rgrp, count_state
 from corral.gfs.locking.glock import RGRP, Glock
 from corral.gfs.tools.fsck.blocks import generation_of, kind_of
 from corral.gfs.tools.fsck.claims import Range, ranges_in, select, spread
-from corral.gfs.tools.fsck.names import DIRECTORY
 from corral.gfs.tools.fsck.survey import Survey
 
 NAMED_MAX: Final = 20  # differing blocks that are named one by one for each group
@@ -51,6 +50,7 @@ class Groups:
         self.recorded = Totals(0, 0)
         self.unlinked: Final[list[int]] = []
         self.doubted: Final[set[int]] = set()
+        self.is_wide = False  # A search trusts no bitmap and no file, and reads all blocks.
         self.outdated: Final[set[int]] = set()  # These have a newer header in a journal, or may have lost one.
         self._restored: Final[set[int]] = set()  # An image from a damaged journal stands in for a lost bitmap.
         self._generations: Final[dict[int, int]] = {}
@@ -196,35 +196,22 @@ class Groups:
         if self.recorded != self.counted:
             self.doubted.update(self._older_than(logged))
             self.outdated.update(self._restored)
-        self.doubted.update(self.damaged, self.outdated, await self._with_unrecorded())
+        self.doubted.update(self.damaged, self.outdated)
+        self.doubted.update([index for index in self.differing() if await self.unrecorded(index)])
         if not self._fit_totals():
-            self.doubted.update(range(len(self._entries)))
+            self.doubt_all()
 
     def _older_than(self, logged: dict[int, int]) -> list[int]:
         return [index for index, own in self._generations.items() if logged.get(self._entries[index][0], 0) > own]
 
-    async def _with_unrecorded(self) -> set[int]:
-        return {index for index in self.differing() if index not in self.doubted and await self.unrecorded(index)}
-
-    async def contradicted(self) -> list[int]:
-        """Returns the trusted groups in which a found file has a block that is recorded as free. Unless the totals
-        confirm the bitmaps or the claims, a name in a found directory is enough to show such a file. Any group may
-        then hide a dinode or a leaf that is counted, but neither found nor known to be lost."""
-        survey, claimed, indexes = self._survey, self.claimed(), await self._with_unrecorded()
-        if self.counted not in (self.recorded, claimed):
-            indexes |= survey.refused - self.doubted
-            lost = sum(not survey.is_entered(number) for number in survey.given_up | survey.system_places)
-            lacks_dinodes = self.counted is not None and self.counted.dinodes > claimed.dinodes + lost
-            if not indexes and (lacks_dinodes or survey.lacks_leaves):
-                indexes = set(range(len(self._entries))) - self.doubted
-        return sorted(indexes)
+    def doubt_all(self) -> None:
+        """Makes the next search wide."""
+        self.is_wide = True
+        self.doubted.update(range(len(self._entries)))
 
     def _fit_totals(self) -> bool:
-        """Returns whether errors in the `doubted` groups alone can explain why the bitmaps differ from the totals.
-        Without totals, nothing checks the bitmaps for the blocks to which only a lost directory or node has led."""
-        if self.counted is None:
-            return not (self._survey.is_suspect or any(each.entry.type == DIRECTORY for each in self._survey.missing))
-        if self.counted in (self.recorded, self.claimed()):
+        """Returns whether errors in the `doubted` groups alone can explain why the bitmaps differ from the totals."""
+        if self.counted is None or self.counted in (self.recorded, self.claimed()):
             return True
         trusted = [each for index, each in self._recorded.items() if index not in self.doubted]
         free = self.counted.free - sum(each.free for each in trusted)
@@ -273,6 +260,8 @@ class Groups:
 
     def unsearched(self, index: int) -> int:
         """Returns about how many blocks of a group a scan reads."""
+        if self.is_wide:
+            return self._entries[index][2]
         unclaimed = self._claimed[index].free if index in self._claimed else self._entries[index][2]
         return unclaimed if index in self.doubted else unclaimed - self._recorded[index].free
 

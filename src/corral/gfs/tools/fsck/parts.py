@@ -39,6 +39,11 @@ class Tree:
         self.strays: Final[set[int]] = set()  # An outdated index node has led to these nodes.
         self.hides_leaves = False  # An index node may be outdated, because blocks of the file are missing.
 
+    @property
+    def has_lost_index(self) -> bool:
+        """True if the file may have sound leaves to which no node leads."""
+        return self.hides_leaves or any(gap.level > 0 for gap in self.gaps)
+
 
 @final
 class Parts:

@@ -2,6 +2,7 @@
 own address, and the latter two have their owner."""
 
 from array import array
+from bisect import bisect_left
 from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Final, final
 
@@ -11,8 +12,8 @@ from corral.gfs.disk.directory import Leaf
 from corral.gfs.disk.extentnode import MARK
 from corral.gfs.disk.format import BLOCK, DINODE_STATE, FREE, UNLINKED, USED
 from corral.gfs.locking.glock import INODE, Glock
-from corral.gfs.tools.fsck.blocks import changed_at, corrected, kind_of, number_of, owner_of
-from corral.gfs.tools.fsck.claims import Range, merged, overlaps, ranges_in, select
+from corral.gfs.tools.fsck.blocks import changed_at, corrected, kind_of, number_of, owner_of, stamp_of
+from corral.gfs.tools.fsck.claims import merged, ranges_in, select
 from corral.gfs.tools.fsck.conflicts import claimants
 from corral.gfs.tools.fsck.evidence.history import History
 from corral.gfs.tools.fsck.groups import Groups
@@ -67,58 +68,50 @@ class Found:
 
     def __init__(self) -> None:
         self.dinodes: Final[array[int]] = array("Q")
+        self.others: Final[array[int]] = array("Q")  # This has all blocks but the dinodes.
         self.quotas: Final[list[int]] = []
         self.leaves: Final[dict[int, list[int]]] = {}
         self.nodes: Final[dict[int, list[int]]] = {}
 
     def add(self, number: int, block: bytes) -> None:
         kind = kind_of(block)
-        if kind == fmt.DINODE:
-            self.dinodes.append(number)
-        elif kind == fmt.QUOTA_BLOCK:
+        (self.dinodes if kind == fmt.DINODE else self.others).append(number)
+        if kind == fmt.QUOTA_BLOCK:
             self.quotas.append(number)
         elif kind in (fmt.LEAF, fmt.EXTENT_NODE):
             (self.leaves if kind == fmt.LEAF else self.nodes).setdefault(owner_of(block), []).append(number)
 
 
-async def _suspects(survey: Survey, groups: Groups, disputes: set[Range]) -> set[int]:
-    """Returns the files that may be outdated: those from a journal, and those that a bitmap or a file contradicts."""
-    suspects = set(filter(survey.is_entered, (survey.blocks.lost | survey.guessed) - survey.reserved))
-    disputed = [*survey.claims.contested, *disputes]
-    for index in groups.differing():
-        disputed += await groups.misrecorded(index)
-    if disputed:
-        suspects.update([parts.inode.number async for parts, _ in claimants(survey, merged(disputed))])
-    return suspects
+async def _hidden(survey: Survey, groups: Groups, history: History, claimed: list[int]) -> list[int]:
+    """Returns those dinodes and extent nodes in `claimed` that are later than the files in whose extents they lie.
+    Reserved space may still have an earlier one. A block that a guest can have forged does not count either."""
+    hidden: set[int] = set()
+    places = merged([(number, number + 1) for number in claimed])
+    async for parts, extents in claimants(survey, places):
+        for extent in extents:
+            first, end = range_of(extent)
+            for number in claimed[bisect_left(claimed, first) : bisect_left(claimed, end)]:
+                block = await _placed(survey, number)
+                is_dinode = kind_of(block) == fmt.DINODE
+                has_replaced_data = not extent[1] & MARK and number not in survey.replayed
+                time_ns = changed_at(block) if is_dinode else stamp_of(block)[1]
+                is_later = has_replaced_data or time_ns > parts.inode.ctime_ns
+                is_genuine = bool(fmt.fsid_of(block)) or await history.has_copy(block)
+                if (is_later and is_genuine) or (is_dinode and await groups.vouches_for(number)):
+                    hidden.add(number)
+    return sorted(hidden)
 
 
-async def _hidden(survey: Survey, groups: Groups, history: History, suspects: set[int]) -> dict[int, bytes]:
-    """Returns the dinodes and extent nodes in the extents of files that may have freed these blocks. Reserved space may
-    still have an earlier one, which does not count. Nor does one that a guest can have forged."""
-    blocks, indexes = survey.blocks, {*groups.differing(), *groups.doubted}
-    hidden: dict[int, bytes] = {}
-    for owner in sorted(suspects):
-        parts = await survey.reader.parts(owner)
-        written = merged([range_of(each) for each in parts.tree.items if not each[1] & MARK])
-        ranges = [each for each in map(range_of, parts.tree.items) if survey.claims.index_of(each[0]) in indexes]
-        runs = [(at, min(PIECE, end - at)) for first, end in merged(ranges) for at in range(first, end, PIECE)]
-        for at in range(0, len(runs), PIECES):
-            survey.progress("blocks of an outdated file", at, len(runs))
-            for number, kind, block in await _metadata_of(blocks.device, runs[at : at + PIECES]):
-                if kind not in (fmt.DINODE, fmt.EXTENT_NODE) or survey.is_entered(number):
-                    continue
-                has_replaced_data = overlaps(number, number + 1, written) and number not in survey.replayed
-                is_later = has_replaced_data or (kind == fmt.DINODE and changed_at(block) > parts.inode.ctime_ns)
-                is_genuine = fmt.fsid_of(block) == blocks.fsid or await history.has_copy(block)
-                if (is_later and is_genuine) or (kind == fmt.DINODE and await groups.vouches_for(number)):
-                    hidden[number] = block
-    return hidden
+async def _placed(survey: Survey, number: int) -> bytes:
+    """Returns the sound block in this place, or zeros."""
+    return corrected(bytes(await survey.blocks.device.read(number))) or fmt.ZERO_BLOCK
 
 
-async def unclaimed_runs(
+async def searched_runs(
     survey: Survey, groups: Groups, is_empty: Callable[[int, int], bool]
 ) -> AsyncIterator[list[tuple[int, int]]]:
-    """Yields batches of runs that cover the unclaimed blocks, except those that a trusted bitmap records as free."""
+    """Yields batches of runs that cover the unclaimed blocks, except those that a trusted bitmap records as free. For a
+    wide search, they cover all blocks."""
     indexes = sorted({*groups.differing(), *groups.doubted})
     done, total = 0, sum(map(groups.unsearched, indexes))
     for index in indexes:
@@ -131,35 +124,38 @@ async def unclaimed_runs(
             wanted &= select(await groups.states(index) or b"", (USED, UNLINKED, DINODE_STATE))
         runs = [
             (at, min(PIECE, end - at))
-            for begin, end in merged(ranges_in(wanted, first), GAP)
+            for begin, end in ([(first, first + count)] if groups.is_wide else merged(ranges_in(wanted, first), GAP))
             for at in range(begin, end, PIECE)
             if not is_empty(at, at + PIECE)
         ]
         for at in range(0, len(runs), PIECES):
-            survey.progress("unclaimed blocks", min(done, total), total)
+            survey.progress("all blocks" if groups.is_wide else "unclaimed blocks", min(done, total), total)
             batch = runs[at : at + PIECES]
             done += sum(length for _, length in batch)
             yield batch
 
 
-async def scan(
-    survey: Survey, groups: Groups, history: History, is_empty: Callable[[int, int], bool], disputes: set[Range]
-) -> Found:
-    """The files with blocks in `disputes` are searched too, because an earlier search has missed leaves."""
+async def scan(survey: Survey, groups: Groups, history: History, is_empty: Callable[[int, int], bool]) -> Found:
     found, blocks = Found(), survey.blocks
-    async for runs in unclaimed_runs(survey, groups, is_empty):
-        for number, _, block in await _metadata_of(blocks.device, runs):
-            if blocks.is_ours(block) and number not in blocks.pending and survey.is_unclaimed(number):
-                found.add(number, block)
-    hidden = await _hidden(survey, groups, history, await _suspects(survey, groups, disputes))
-    for number, block in sorted(hidden.items()):
+    claimed: list[int] = []
+    async for runs in searched_runs(survey, groups, is_empty):
+        for number, kind, block in await _metadata_of(blocks.device, runs):
+            if not blocks.is_ours(block):
+                continue
+            if survey.is_unclaimed(number):
+                if number not in blocks.pending:
+                    found.add(number, block)
+            elif groups.is_wide and kind in (fmt.DINODE, fmt.EXTENT_NODE) and not survey.is_entered(number):
+                claimed.append(number)
+    for number in await _hidden(survey, groups, history, claimed) if claimed else ():
+        block = await _placed(survey, number)
         found.add(number, block)
         if kind_of(block) == fmt.EXTENT_NODE:
             survey.covered.add(number)
     for number, image in sorted(blocks.pending.items()):
         if survey.is_unclaimed(number):
             found.add(number, image)
-            placed = corrected(bytes(await blocks.device.read(number)))
-            if placed is not None and kind_of(placed) != kind_of(image) and number_of(placed) == number:
+            placed = await _placed(survey, number)
+            if kind_of(placed) != kind_of(image) and number_of(placed) == number:
                 found.add(number, placed)
     return found

@@ -78,9 +78,10 @@ class Survey:
         self.members: Final[dict[int, Member]] = {}
         self.charges: Final[dict[tuple[int, int, int, int], list[int]]] = {}  # See `count`.
         self.missing: Final[list[Missing]] = []
-        self.refused: Final[set[int]] = set()  # In these groups, a whole directory names a dinode that is not admitted.
         self.given_up: Final[set[int]] = set()  # The loss of these dinodes has been reported.
-        self.lacks_leaves = False  # The search has not found all leaves to which a damaged index node has led.
+        self.has_lost_pointers = False  # A directory or an index node is damaged, so only a search finds its children.
+        self.lacks_children = False  # A count or a name shows a leaf or a dinode that the search has not found.
+        self.lost_blocks: Final[set[int]] = set()  # Trees and hash tables lead to these damaged blocks.
         self.torn: Final[list[Parts]] = []  # These files have lost nodes of their trees.
         self.indexed: Final[dict[int, int]] = {}  # Each file with index nodes has the count of blocks from its dinode.
         self.rebuilt: Final[dict[int, str]] = {}  # Each dinode that fsck has made has the text of its finding.
@@ -220,6 +221,8 @@ class Survey:
             self.indexed[number] = inode.blocks
         if parts.is_torn:
             self.is_suspect = True
+            self.has_lost_pointers |= inode.is_directory or parts.tree.has_lost_index
+            self.lost_blocks.update([each.number for each in parts.damage], [g.error.number for g in parts.tree.gaps])
             if not inode.is_directory:
                 self.torn.append(parts)
                 self.files[number] = parts.tree.items

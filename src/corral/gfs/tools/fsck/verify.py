@@ -3,7 +3,6 @@
 GFS-100  A repair writes nothing but its mark before a check of its result has found no error.
 """
 
-from collections.abc import Sized
 from typing import Final, NamedTuple, final
 
 from corral.base.world import World
@@ -22,6 +21,7 @@ from corral.gfs.tools.fsck.evidence.freednodes import stale_entries
 from corral.gfs.tools.fsck.evidence.history import History
 from corral.gfs.tools.fsck.evidence.lostcommits import doubt_freed, doubt_restored, removed_dinodes
 from corral.gfs.tools.fsck.evidence.lostwrites import LostWrites, give_up_images
+from corral.gfs.tools.fsck.evidence.reach import has_reached_all, is_explained
 from corral.gfs.tools.fsck.evidence.rings import search_rings
 from corral.gfs.tools.fsck.findings import Findings, Progress, Report, Scratch
 from corral.gfs.tools.fsck.groups import Groups
@@ -78,8 +78,7 @@ class Repair:
         self.rings: dict[int, list[tuple[int, int, int]]] = {}
         self.rings_found: dict[int, Ring] = {}  # These are the journals before the repair.
         self.is_overwritten = False
-        self._contradicted: Final[set[int]] = set()  # Only files that a search has found contradict these groups.
-        self._disputes: Final[set[Range]] = set()  # The files with these blocks may hide missing leaves.
+        self._is_wide = False  # A narrow search has left something unexplained.
         self._stale: Final[set[tuple[int, int]]] = set()  # These entries of index nodes lead to freed nodes.
 
     def _survey(self, overlay: Overlay, pending: dict[int, bytes], prefix: str) -> Survey:
@@ -182,7 +181,6 @@ class Repair:
         seems_clean = groups.agree() and not survey.superblock.is_damaged
         if is_first or not seems_clean:  # A disk that has lost all writes of a commit seems clean.
             await history.load(survey.progress, only_runs=seems_clean and not journals.damaged)
-            groups.doubted.update(self._contradicted if is_first else ())
             await groups.judge(history.groups_committed, history.groups_logged)
         return _Walked(survey, system, groups, walk, settlement)
 
@@ -215,41 +213,37 @@ class Repair:
         for number in set(self.repaired.numbers()) - journals.closings.keys():
             self.repaired.forget(number)
 
-    async def _adopt(self, walked: _Walked, history: History) -> bytearray:
-        """Searches for the files that the walk has missed. Returns the entries of those without a name."""
+    async def _adopt(self, walked: _Walked, history: History) -> tuple[bytearray, bool]:
+        """Searches for the files that the walk has missed. Returns the entries of those without a name, and whether
+        the search was wide enough."""
         survey, system, groups, walk, settlement = walked
         if not groups.may_hide_files():
-            return bytearray()
-        found = await scan(survey, groups, history, self._is_empty, self._disputes)
+            return bytearray(), True
+        is_enough = groups.is_wide or await has_reached_all(survey, groups)
+        found = await scan(survey, groups, history, self._is_empty)
         root_formal = await system.planned_root() if any(not each.directory for each in survey.missing) else 0
         adoption = Adoption(survey, groups, walk, history, found, root_formal)
         await adoption.run()
         await settlement.quotas.take_found(found.quotas)
-        return adoption.orphans
-
-    async def _learn(self, survey: Survey, groups: Groups) -> bool:
-        """Keeps the evidence of outdated blocks for the next search. Returns whether any of it is new."""
-        evidence: list[Sized] = [self._contradicted, self._stale, self._disputes]
-        known = sum(map(len, evidence))
-        self._contradicted.update(await groups.contradicted())
-        self._stale.update(await stale_entries(survey, groups))
-        if survey.lacks_leaves:
-            self._disputes.update(survey.claims.contested, [(at, at + 1) for at in survey.covered])
-            unrecorded = [survey.claims.groups[index] for index in groups.damaged]
-            self._disputes.update((first, first + count) for _, first, count in unrecorded)
-        return sum(map(len, evidence)) > known
+        return adoption.orphans, is_enough or await is_explained(survey, groups, found)
 
     async def _find_files(self, journals: Journals, prefix: str, *, is_first: bool) -> tuple[_Walked, bytearray]:
-        """A search can show that a bitmap, an index node or a file is outdated. That may hide more, so it repeats."""
+        """Walks and searches. It begins again if an index node has led to freed nodes, or the search was too narrow."""
         count, overlay = self.findings.count, self.replayed if is_first else self.repaired
         history = History(Device(self._means.world, overlay), self.superblock, journals)
         if not is_first:
             walked = await self._walk(journals, history, prefix, is_first=False)
-            return walked, await self._adopt(walked, history)
+            return walked, (await self._adopt(walked, history))[0]
         while True:
             walked = await self._first_walk(journals, history)
-            orphans = await self._adopt(walked, history)
-            if not await self._learn(walked.survey, walked.groups):
+            if self._is_wide:
+                walked.groups.doubt_all()
+            orphans, is_enough = await self._adopt(walked, history)
+            if stale := await stale_entries(walked.survey, walked.groups) - self._stale:
+                self._stale.update(stale)
+            elif not is_enough:
+                self._is_wide = True
+            else:
                 await doubt_freed(walked.survey, history, self._survey(self.replayed, {}, ""), journals.damaged)
                 await doubt_restored(walked.survey, walked.groups)
                 await give_up_images(walked.survey, history)

@@ -45,6 +45,7 @@ class Walk:
         self._reported = 0
         self.assembled: Final[set[int]] = set()  # These directories get their names from leaves of different ages.
         self.old_names: Final[list[tuple[Parent, Name]]] = []  # Their files may have newer names, so they wait.
+        self.freed: Final[set[int]] = set()  # A bitmap shows these found dinodes as removed, so old names do not count.
         self.walked: list[int] | None = None  # This collects the directories that are walked, if it is a list.
 
     async def from_root(self) -> None:
@@ -132,7 +133,7 @@ class Walk:
             ("links", "nlink", inode.nlink, 2 + subdirectories),
         ):
             if said != real:
-                survey.is_suspect = True
+                survey.is_suspect = survey.has_lost_pointers = True
                 survey.findings.add(code, inode.number, f"its inode has {field} {said} instead of {real}", inode.number)
                 await survey.blocks.edit(inode.number, {field: real})
 
@@ -170,9 +171,9 @@ class Walk:
                 raise BlockDamaged(number, "belongs to the filesystem itself")
             if inode.mode >> 12 != entry.type and inode.btime_ns < survey.superblock.created_ns:
                 raise BlockDamaged(number, "is a block of an earlier filesystem")
-            if parent.may_enter is not None and not (parent.may_enter(number) if is_new else self._lacks_name(number)):
+            if not self._may_name(parent, number):
                 if is_new and inode.nlink and parent.number not in self.assembled:
-                    survey.refused.add(survey.claims.index_of(number))
+                    survey.lacks_children = True
                 await self.remove(parent.number, entry, "")
                 return False
             if inode.is_directory and (not is_new or (inode.parent, inode.parent_formal) != parent[:2]):
@@ -192,8 +193,13 @@ class Walk:
         """Returns whether another leaf of a directory has had this name already."""
         return directory in self.assembled and entry.name in self._survey.directories[directory]
 
-    def _lacks_name(self, number: int) -> bool:
-        return self._survey.links.get(number, 0) > 0
+    def _may_name(self, parent: Parent, number: int) -> bool:
+        """Returns whether an entry of this directory may name a sound dinode. A found entry may be outdated."""
+        if parent.may_enter is None:
+            return True
+        if number in self.freed and parent.number in self.assembled:
+            return False
+        return self._survey.links.get(number, 0) > 0 if self._survey.is_entered(number) else parent.may_enter(number)
 
     async def keep(self, directory: int, entry: Name, kind: int) -> None:
         """Keeps an entry in its directory, and corrects its type if that differs from `kind`."""

@@ -15,7 +15,7 @@ from corral.gfs.journal.ring import Ring
 from corral.gfs.tools.fsck.blocks import generation_of, kind_of, number_of
 from corral.gfs.tools.fsck.groups import Groups
 from corral.gfs.tools.fsck.replay import OF_THE_RING, sound_blocks
-from corral.gfs.tools.fsck.scan import unclaimed_runs
+from corral.gfs.tools.fsck.scan import searched_runs
 from corral.gfs.tools.fsck.space import ring_over
 from corral.gfs.tools.fsck.survey import Survey
 
@@ -28,7 +28,7 @@ async def search_rings(survey: Survey, groups: Groups, is_empty: Callable[[int, 
     """Returns a ring for each slot that has commits in unclaimed blocks. Only the positions of these commits are
     certain, so such a ring must not be written."""
     pieces = _Pieces(survey)
-    async for runs in unclaimed_runs(survey, groups, is_empty):
+    async for runs in searched_runs(survey, groups, is_empty):
         area = ring_over([(first, first + count) for first, count in runs])
         async for address, block in sound_blocks(survey.blocks.device, area, 0, area.blocks):
             pieces.add(address, block)
