@@ -28,8 +28,9 @@ from corral.gfs.locking.glock import RGRP, Glock
 from corral.gfs.tools import dump
 from corral.gfs.tools.fsck import check as fsck
 from corral.gfs.tools.fsck import verify
-from corral.gfs.tools.fsck.blocks import owner_of
+from corral.gfs.tools.fsck.blocks import generation_of, number_of, owner_of
 from corral.gfs.tools.fsck.locate import Choice
+from corral.gfs.tools.fsck.replay import OF_THE_RING
 from tests.support.gfs.aged import SECRET, STORED, Aged, File, aged, contents, fill, owned, stored
 from tests.support.gfs.mounted import Mounted
 from tests.support.gfs.world import BLOCK, MemoryDisk, World
@@ -147,6 +148,23 @@ class Wreck:
         """Returns whether the damage has hit a journal of a disk that needs a replay."""
         return self.old.has_crashed and not self.old.journals.isdisjoint(self.damaged)
 
+    def has_lost_newest_commit(self) -> bool:
+        """Returns whether the damage has hit the last commit of a journal, as a power failure in its write does."""
+        image, journals = self.old.image, self.old.journals
+        uuid = fmt.SUPER.read(image, fmt.SUPERBLOCK_AT * BLOCK + fmt.HEADER_SIZE)["uuid"]
+        lists = [at for kind in OF_THE_RING for at in self.blocks.get(kind, ()) if at in journals]
+        sequences = {at: generation_of(_block(image, at)) for at in lists}
+        newest: dict[int, int] = {}
+        for at in journals.intersection(self.blocks[fmt.LOG_HEADER]):
+            head = fmt.LOG_HEAD.read(image, at * BLOCK + fmt.HEADER_SIZE)
+            if head["uuid"] == uuid:
+                newest[head["slot"]] = max(newest.get(head["slot"], 0), sequences[at])
+        last = {at for at in lists if sequences[at] in newest.values()}
+        places = range(fmt.LOG_AT, BLOCK, fmt.LOG_TAG.size)
+        tags = {fmt.LOG_TAG.unpack_from(image, at * BLOCK + place)[:2] for at in last for place in places}
+        hit = {at: _block(image, at) for at in journals & self.damaged.keys()}
+        return any(at in last or (number_of(block), fmt.checksum_of(block)) in tags for at, block in hit.items())
+
     def is_twin(self, number: int) -> bool:
         """Returns whether a dinode of a former filesystem without an fsid has replaced one with its formal number. Its
         times prove nothing, because they come from the clocks of the nodes."""
@@ -206,8 +224,8 @@ class Wreck:
         return False
 
     def may_be_forged(self, number: int, paths: list[str], lost: set[int]) -> bool:
-        """Returns whether a guest could have written an intact dinode and all that is left of its names: no fsid, no
-        bitmap and no journal shows it."""
+        """Returns whether nothing proves that corral, and not a guest, wrote this dinode. It has no fsid, no bitmap or
+        journal records it, and each entry that names it is lost or equally unproven."""
         block, model = _block(self.old.image, number), self.old.model
         images = (_block(self.image, at) for at in self.old.journals - self.damaged.keys())
         is_logged = any(all(each[at : at + 8] == block[at : at + 8] for at in (0, 16, 32)) for each in images)
@@ -320,6 +338,18 @@ def _may_be_doubted(wreck: Wreck, number: int, file: File) -> bool:
     return (has_leaves or has_old_node) and bool(file.data & _outdated_claims(wreck))
 
 
+def _is_undecidable(wreck: Wreck, number: int, content: bytes | None, lost: set[int]) -> bool:
+    """Returns whether an intact file differs from its model only as far as the disk does not show what is right."""
+    file = wreck.old.model.files[number]
+    if content is None or len(content) != len(file.content):
+        return False
+    wrong = [at for at in range(len(content) // BLOCK + 1) if _block(content, at) != _block(file.content, at)]
+    is_clipped = len(wrong) <= len(file.data & _outdated_claims(wreck)) and not any(
+        any(_block(content, at)) for at in wrong
+    )
+    return (is_clipped and wreck.may_be_forged(number, file.paths, lost)) or wreck.has_former_leaf(file, lost)
+
+
 def judge(wreck: Wreck, found: dict[str, tuple[int, bytes | None]], report: fsck.Report) -> None:
     model, damaged = wreck.old.model, wreck.damaged
     lost = {number for number, kind in damaged.items() if kind != "bit"}
@@ -329,18 +359,17 @@ def judge(wreck: Wreck, found: dict[str, tuple[int, bytes | None]], report: fsck
     broken = [path + "/" for path, blocks in model.directories.values() if blocks & lost]
     is_outdated = not OUTDATED.isdisjoint(damaged.values())  # It may have an earlier name.
     named = {finding.path for finding in report.findings}
+    clipped = {finding.block for finding in report.findings if finding.code == "inode"}
     doubted = {finding.block for finding in report.findings if finding.code == "doubtful"}
-    left_out = {finding.block for finding in report.findings if "a guest may have forged it" in finding.message}
     for number, file in model.files.items():
         is_right = number in paths and found[paths[number][0]][1] == file.content
         sound_paths = [path for path in file.paths if not path.startswith(tuple(broken))]
         if not file.needs & lost and not file.data & damaged.keys():
-            is_left_out = number in left_out and file.data & _outdated_claims(wreck)
-            if is_left_out and wreck.may_be_forged(number, file.paths, lost):
-                continue
-            if not is_right and number in paths and wreck.has_former_leaf(file, lost):
+            if not is_right and number in paths and _is_undecidable(wreck, number, found[paths[number][0]][1], lost):
                 continue  # GFS-145 still demands a report.
             assert is_right, f"GFS-106 {file.paths} of inode {number} is {'wrong' if number in paths else 'gone'}"
+            if number in clipped and wreck.may_be_forged(number, file.paths, lost):
+                continue  # It has lost only reserved space, and its name.
             if number in doubted and _may_be_doubted(wreck, number, file):
                 continue
             assert set(sound_paths) <= set(paths[number]), f"GFS-106 {file.paths} is now {paths[number]}"
@@ -382,7 +411,12 @@ def judge_report(wreck: Wreck, found: dict[str, tuple[int, bytes | None]], repor
 
 
 def judge_all(wreck: Wreck, found: dict[str, tuple[int, bytes | None]], report: fsck.Report) -> None:
-    """The model does not show which files are intact without the commits of a damaged journal."""
+    """The model does not show which files are intact without the commits of a damaged journal. A journal without its
+    last commits looks sound, so only other damage can cause a warning."""
+    if wreck.may_lack_commits() and wreck.has_lost_newest_commit():
+        has_damage = any(not each.code.startswith("superblock") for each in report.findings)
+        assert report.unnamed or not (has_damage and report.journals_replayed), "GFS-145 after a replay"
+        return
     judge_owners(wreck, found, report)
     judge_report(wreck, found, report)
     if not wreck.may_lack_commits():

@@ -256,6 +256,7 @@ def test_a_journal_that_a_repair_has_replaced_is_not_replayed_again() -> None:
     assert repaired(m, lost | {each.number: fmt.ZERO_BLOCK for each in m.volume.rgrps}) == {"/later": b"new"}
 
 
+@pytest.mark.interpreted
 def test_lost_attributes_do_not_count_as_a_missing_part_of_a_high_tree(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(extent, "ROOT_ITEMS", 3)
     monkeypatch.setattr(extent, "NODE_ITEMS", 4)

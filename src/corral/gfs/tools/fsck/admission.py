@@ -42,6 +42,7 @@ class Admission:
         self._found: Final = found
         self._last_uses: dict[int, int] | None = None
         self._trust: Final = Claims(survey.claims.groups)
+        self.unproven: Final[list[int]] = []  # These files come back without their names and their contested blocks.
         self.parents: Final[dict[int, int]] = {}
 
     def trust(self, number: int) -> int:
@@ -54,8 +55,9 @@ class Admission:
     def add(self, number: int, trust: int) -> None:
         self._trust.mark(number, 1, trust)
 
-    async def needs(self, number: int) -> bool:
-        """Returns whether a block has sound metadata that a file may still claim. No dinode is built there."""
+    async def holds_metadata(self, number: int) -> bool:
+        """Returns whether the block has sound metadata of a surviving file that uses it, or whose damaged tree may lead
+        to it. A rebuilt dinode must not overwrite such a block."""
         survey = self._survey
         for kind in (fmt.EXTENT_NODE, fmt.XATTR, fmt.LEAF, fmt.TABLE):
             with suppress(BlockDamaged):
@@ -66,7 +68,8 @@ class Admission:
         return False
 
     async def last_use(self, number: int) -> int:
-        """Returns the latest time at which an admitted file had an extent in the block of a logged dinode, or 0."""
+        """Returns the latest ctime of the admitted files whose data covers block `number`, or 0. It knows only blocks
+        for which a journal has the image of a dinode."""
         if self._last_uses is None:
             self._last_uses = {}
             logged = self._history.owners(fmt.DINODE)
@@ -121,10 +124,16 @@ class Admission:
         recorded, is_trusted = await self._groups.state(number), self._groups.trusts(number)
         if head["flags"] & fmt.SYSTEM:
             return FREE
-        if recorded in (DINODE_STATE, UNLINKED):
+        # In the data of a file, an outdated bitmap may record a block that a guest has written.
+        if recorded in (DINODE_STATE, UNLINKED) and (is_marked or await self._is_credible(number)):
             return VOUCHED if head["nlink"] or (is_trusted and recorded == DINODE_STATE) else FREE
         is_former = not is_marked and head["btime_ns"] < self._survey.superblock.created_ns
         return FREE if is_trusted or is_former or not head["nlink"] else DOUBTFUL
+
+    async def _is_credible(self, number: int) -> bool:
+        survey = self._survey
+        is_confirmed = self._groups.is_confirmed(survey.claims.index_of(number))
+        return is_confirmed or survey.is_unclaimed(number) or await self._is_genuine(number)
 
     def _admit(self, number: int, head: dict[str, Any], trust: int) -> None:
         self.add(number, trust)
@@ -148,7 +157,8 @@ class Admission:
         return newer
 
     async def _admit_genuine(self, newer: list[_Contested]) -> None:
-        """Admits those that no guest can have forged. Any other one could steal data, so it is only reported."""
+        """Admits each contested dinode that has proof that corral wrote it. A guest could have written any other one
+        into its image, to get the blocks of another file."""
         survey = self._survey
         unproven = {(head["formal"], number) for number, head, _ in newer if not await self._is_genuine(number)}
         if unproven:
@@ -157,14 +167,15 @@ class Admission:
         disputed: list[Range] = []
         for number, head, taken in newer:
             if (head["formal"], number) in unproven:
-                message = f"inode {number} is left out: it has blocks of an older file, and a guest may have forged it"
+                message = f"inode {number} loses the blocks that an older file has, because a guest may have forged it"
                 survey.findings.add_unnamed("inode", number, message)
+                self.unproven.append(number)
                 disputed += taken
             else:
                 self._admit(number, head, DOUBTFUL)
         if disputed:
             async for parts, _ in claimants(survey, merged(disputed)):
-                message = "an inode that is left out has some of its blocks; if that is real, they have foreign data"
+                message = "an inode that may be forged has some of its blocks; if it is real, they have foreign data"
                 survey.findings.add("possibly old", parts.inode.number, message, parts.inode.number)
 
     async def _is_genuine(self, number: int) -> bool:

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple, final
 
 from corral.gfs.cache.inode import S_IFREG
 from corral.gfs.disk import format as fmt
-from corral.gfs.disk.format import BLOCK, CLUSTER, DINODE_STATE, FREE, UNLINKED, USED, BlockDamaged
+from corral.gfs.disk.format import BLOCK, CLUSTER, DINODE_STATE, FREE, UNLINKED, BlockDamaged
 from corral.gfs.tools.fsck.admission import DOUBTFUL, VOUCHED, Admission
 from corral.gfs.tools.fsck.blocks import changed_at, number_of, stamp_of
 from corral.gfs.tools.fsck.evidence.history import History
@@ -81,8 +81,7 @@ class Adoption:
         await self._admission.examine()
         for number in filter(self._admission.has, self._found.dinodes):
             await self._extents.doubt_if_reused(number)
-            is_outdated = self._survey.claims.index_of(number) in self._groups.outdated
-            if not is_outdated and await self._groups.state(number) in (FREE, USED):
+            if await self._groups.shows_removal(number):
                 self._walk.freed.add(number)
         await self._directories()
         for parent, entry in self._walk.old_names:
@@ -91,6 +90,8 @@ class Adoption:
         for trust in (VOUCHED, DOUBTFUL):
             await self._orphan_files(trust)
             await self._restore_files()
+        await self._orphan_unproven()
+        await self._extents.note_strays()
         await self._nameless_losses()
         for number in self._found.dinodes:
             if self._admission.trust(number) == DOUBTFUL and self._survey.is_entered(number):
@@ -163,12 +164,14 @@ class Adoption:
             return False
         if self._groups.trusts(number):
             return await self._groups.state(number) == DINODE_STATE
-        return not await self._admission.needs(number)
+        return not await self._admission.holds_metadata(number)
 
     async def _may_restore(self, missing: Missing) -> bool:
-        """A found name may be outdated. Its file was removed if a found file has had its block at a later time."""
+        """Returns whether the lost dinode of an entry may be restored. An entry from the search may name a removed
+        file. That is assumed if a bitmap shows it, or if a found file has data in that block and is newer than the
+        dinode's last image."""
         number = missing.entry.number
-        if not await self._is_vacant(number):
+        if not await self._is_vacant(number) or (missing.is_found and await self._groups.shows_removal(number)):
             return False
         image = await self._old_dinode(missing.entry) if missing.is_found and not self._groups.trusts(number) else None
         return image is None or await self._admission.last_use(number) <= max(0, changed_at(image))
@@ -292,7 +295,7 @@ class Adoption:
         survey, walk, admission = self._survey, self._walk, self._admission
         if not any(admission.has(entry.number) and not survey.is_entered(entry.number) for entry, *_ in entries):
             return False
-        places = [owner] * (not await admission.needs(owner)) + [each.block for each in entries]
+        places = [owner] * (not await admission.holds_metadata(owner)) + [each.block for each in entries]
         number = next((each for each in places if survey.is_unclaimed(each) and not admission.has(each)), 0)
         if not number:
             return False
@@ -337,6 +340,17 @@ class Adoption:
             if admission.trust(number) == trust and not self._survey.is_entered(number):
                 await self._orphan(number)
 
+    async def _orphan_unproven(self) -> None:
+        """Keeps the uncontested part of each file that a guest may have forged to get the blocks of another."""
+        survey = self._survey
+        for number in filter(survey.is_unclaimed, self._admission.unproven):
+            parts = await survey.reader.parts(number)
+            await self._extents.clip(parts, "may be forged by a guest, and has blocks of an older file")
+            await self._walk.enter_parts(parts)
+            await self._extents.complete_torn()
+            await disarm(survey.blocks, number, only_unmarked=False)
+            self.orphans.extend(Name(b"#%d" % number, parts.inode.formal, number, REGULAR).pack())
+
     async def _restore_files(self) -> None:
         await self._extents.complete_torn()
         while self._files:
@@ -371,7 +385,7 @@ class Adoption:
         if not await self._propose(number, image):
             return False
         parts = await survey.reader.parts(number)
-        await self._extents.clip(parts)
+        await self._extents.clip(parts, "is lost, and its old version has blocks that are no longer its own")
         if not is_last or parts.is_torn:
             survey.guess(number, parts.tree.items)
         await self._walk.enter_parts(parts)
@@ -433,6 +447,7 @@ class Adoption:
             error = BlockDamaged(number, "is no sound dinode")
             with suppress(BlockDamaged):
                 if (await survey.blocks.head(number))["flags"] & fmt.SYSTEM:
+                    survey.given_up.add(number)
                     continue
             entry = Name(b"#%d" % number, survey.new_formal(), number, REGULAR)
             if await self._restore(entry, 0, error):

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple, final
 
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.extentnode import END, MARK, NUMBER, Extent, ExtentNode, Stamp, may_belong
-from corral.gfs.disk.format import BLOCK, FREE, BlockDamaged
+from corral.gfs.disk.format import BLOCK, FREE, USED, BlockDamaged
 from corral.gfs.locking.glock import INODE, Glock
 from corral.gfs.tools.fsck.blocks import corrected, number_of, stamp_of
 from corral.gfs.tools.fsck.claims import Range, divide, merged, overlaps
@@ -81,7 +81,7 @@ class FoundExtents:
             is_current = groups.trusts(node.number) and not is_free
             if not stamp[0] or may_belong(node.stamp, stamp):
                 formal = node.stamp[0] and (stamp[0] or node.stamp[0])
-            elif is_current and not stamp[1]:  # An earlier repair may have changed the formal number of the file.
+            elif not stamp[1] and await groups.shows_use(node.number):  # A repair may have changed its formal number.
                 formal = 0
             else:
                 continue
@@ -91,10 +91,11 @@ class FoundExtents:
                 leaves.append(Candidate(node.number, items_of(node), is_sure, is_free, formal, is_current))
             elif not is_free and node.number not in reached:
                 inner.append(node.number)
+        in_use = {leaf.number for leaf in leaves if await groups.shows_use(leaf.number)}
         leaves.sort(
             key=lambda leaf: (
                 leaf.is_free,
-                not leaf.is_current,
+                leaf.number not in in_use,
                 not leaf.formal,
                 not leaf.is_sure,
                 leaf.number not in named,
@@ -149,10 +150,17 @@ class FoundExtents:
                 if any(stamp[1] > inode.ctime_ns and not may_belong(stamp, inode.stamp) for stamp in stamps):
                     survey.guess(number, (await survey.reader.parts(number)).tree.items)
 
-    async def clip(self, parts: Parts) -> None:
-        """Removes the blocks that an old version of a file has given up since, and notes them as gaps."""
+    async def note_strays(self) -> None:
+        """Notes the files that look whole, although the search has found further nodes of theirs in used blocks."""
+        survey = self._survey
+        for owner in sorted(survey.indexed.keys() & self._found.nodes.keys()):
+            if USED in [await self._groups.state(at) for at in self._found.nodes[owner] if survey.is_unclaimed(at)]:
+                survey.with_strays.add(owner)
+
+    async def clip(self, parts: Parts, cause: str) -> None:
+        """Removes the blocks that are free or have another owner from a file, and notes them as gaps."""
         parts.tree.items, refused = await self._usable(parts.tree.items, parts.family, is_sure=False)
-        error = BlockDamaged(parts.inode.number, "is lost, and its old version has blocks that are no longer its own")
+        error = BlockDamaged(parts.inode.number, cause)
         parts.tree.gaps.extend(Gap(first, end, -1, error) for first, end in merged(refused))
 
     def give(self, number: int, extents: list[Extent], family: tuple[int, int]) -> None:
@@ -210,12 +218,15 @@ class FoundExtents:
         lost: list[Range] = []
         unproven: list[Extent] = []
         old = await self._old_leaves(parts)
-        # An outdated index node lacks these leaves, and the lost ones to which it leads may have been freed.
-        in_use = {leaf.number for leaf in leaves if leaf.is_current}
+        # A leaf in use is taken even outside the gaps, because an outdated index node may not list it. The unreadable
+        # children of that node may be freed ones, which the dinode no longer counts.
+        in_use = {leaf.number for leaf in leaves if await self._groups.shows_use(leaf.number)}
+        is_unharmed = not (tree.gaps or tree.misplaced or tree.has_stale)
+        may_be_whole = is_unharmed and parts.attributes_lost is not None and 0 < lacking <= fmt.XATTR_BLOCKS_MAX
         for leaf in [*leaves, *old]:
             first, end = leaf.span
             gap = next((gap for gap in tree.gaps if gap.first <= first and end <= gap.end), None)
-            is_hidden = tree.hides_leaves and not leaf.is_free
+            is_hidden = tree.hides_leaves and not leaf.is_free and not may_be_whole
             is_wanted = is_hidden if gap is None else gap.level > 0 or leaf.number == gap.error.number
             is_wanted = (is_wanted and lacking > 0) or (leaf.number in in_use and lacking + lost_nodes > 0)
             if is_wanted and not overlaps(first, end, spans) and not overlaps(first, end, mapped):
@@ -226,8 +237,7 @@ class FoundExtents:
                 lost += refused
                 lacking -= sum(item[2] for item in kept) + (gap is None or gap.level > 0)
         self.give(inode.number, added, parts.family)
-        is_unchanged = not (spans or tree.gaps or tree.misplaced)
-        if is_unchanged and parts.attributes_lost is not None and lacking <= fmt.XATTR_BLOCKS_MAX:
+        if may_be_whole and not spans:
             return  # No hidden leaf is found, and the lost attributes explain the missing blocks.
         if lacking > 0 and tree.has_lost_index:
             self._survey.lacks_children = True
@@ -236,6 +246,8 @@ class FoundExtents:
         if lacking and self._history.may_lack_replay():  # A lost commit may have freed the missing node, and more.
             self._survey.guess(inode.number, tree.items + added)
         if tree.misplaced or tree.hides_leaves:
+            if not all([await self._groups.shows_use(at) for at in sorted(tree.nodes)]):  # It may reach a freed leaf.
+                self._survey.guess(inode.number, tree.items)
             message = "a wrong index entry or an outdated node has hidden a part of its content; check the file"
             findings.add("unverified", inode.number, message, inode.number)
         if added and tree.gaps:

@@ -207,7 +207,6 @@ class Groups:
     def doubt_all(self) -> None:
         """Makes the next search wide."""
         self.is_wide = True
-        self.doubted.update(range(len(self._entries)))
 
     def _fit_totals(self) -> bool:
         """Returns whether errors in the `doubted` groups alone can explain why the bitmaps differ from the totals."""
@@ -220,7 +219,15 @@ class Groups:
 
     def trusts(self, number: int) -> bool:
         """Returns whether the bitmap of this block is sound, and nothing suggests that it is outdated."""
-        return self._survey.claims.index_of(number) not in self.doubted
+        return not self.is_wide and self._survey.claims.index_of(number) not in self.doubted
+
+    async def shows_use(self, number: int) -> bool:
+        """Returns whether a block is recorded as used, and nothing points to an error in this very group."""
+        return self._survey.claims.index_of(number) not in self.doubted and await self.state(number) == USED
+
+    async def shows_removal(self, number: int) -> bool:
+        """Returns whether a sound bitmap records no dinode in this block, and no journal has a newer bitmap."""
+        return self._survey.claims.index_of(number) not in self.outdated and await self.state(number) in (FREE, USED)
 
     def is_confirmed(self, index: int) -> bool:
         """Returns whether the totals and the journals show that a bitmap is current. A file that claims one of its free
@@ -228,7 +235,8 @@ class Groups:
         return self.recorded == self.counted and index not in self.damaged and index not in self.outdated
 
     async def vouches_for(self, number: int) -> bool:
-        """Returns whether a bitmap records a dinode, and is confirmed or contradicted by no journal and no claim."""
+        """Returns whether a credible bitmap records a dinode in this block. No journal may have a newer bitmap, and
+        either the totals confirm it or it records no claimed block as free."""
         index = self._survey.claims.index_of(number)
         if index in self.outdated or await self.state(number) != DINODE_STATE:
             return False

@@ -37,6 +37,7 @@ class Tree:
         self.gaps: Final[list[Gap]] = []
         self.misplaced: Final[list[Extent]] = []  # No lookup would find these items, because of the index entries.
         self.strays: Final[set[int]] = set()  # An outdated index node has led to these nodes.
+        self.has_stale = False  # A freed node is left out.
         self.hides_leaves = False  # An index node may be outdated, because blocks of the file are missing.
 
     @property
@@ -200,7 +201,7 @@ class Reader:
             if child.number in tree.strays:
                 continue
             if (node.number, child.number) in self.stale:
-                tree.hides_leaves = True
+                tree.hides_leaves = tree.has_stale = True
                 continue
             try:
                 if child.number in tree.nodes:

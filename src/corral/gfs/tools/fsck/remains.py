@@ -201,7 +201,8 @@ class Remains:
         return max(options, key=self._support)
 
     def _support(self, option: Superblock) -> tuple[int, bool]:
-        """Returns the number of its headers that are found, and whether the rindex ends with its last group of mkfs."""
+        """Ranks a possible geometry: first by the number of its group headers that were found, and then by whether the
+        last rindex block that mkfs would write for it was found."""
         made = mkfs.groups_of(option)
         last = mkfs.rindex_block(made, max(0, len(made) - 1) // fmt.RINDEX_MAX)
         return sum(entry in self._groups for entry in groups_in(option)), bytes(last[HEADER_SIZE:]) in self._rindex

@@ -56,7 +56,7 @@ class Journals:
         self.rings: Final[dict[int, Ring]] = {}
         self.replayed: Final[list[int]] = []
         self.unclean = 0
-        self.longest = 0  # blocks. A ring from a search does not count, because it ends with its last commit.
+        self.longest = 0  # blocks of the longest journal. The length of a ring from a search is unknown.
         self.closings: Final[dict[int, bytes]] = {}
         self.damaged: Final[set[int]] = set()
         self.pending: Final[dict[int, bytes]] = {}

@@ -55,7 +55,7 @@ async def _metadata_of(device: Device, runs: list[tuple[int, int]]) -> list[tupl
 
 
 def names_in_leaf(block: bytes) -> list[Name]:
-    """Raises BlockDamaged."""
+    """Returns the entries of a directory leaf. Raises BlockDamaged."""
     leaf = Leaf(number_of(block), Glock(INODE, owner_of(block)), owner_of(block), 0)
     leaf.load(bytearray(block))
     return [Name(each.name, *each[2:]) for each in leaf.area.listing()]
@@ -96,8 +96,9 @@ async def _hidden(survey: Survey, groups: Groups, history: History, claimed: lis
                 has_replaced_data = not extent[1] & MARK and number not in survey.replayed
                 time_ns = changed_at(block) if is_dinode else stamp_of(block)[1]
                 is_later = has_replaced_data or time_ns > parts.inode.ctime_ns
-                is_genuine = bool(fmt.fsid_of(block)) or await history.has_copy(block)
-                if (is_later and is_genuine) or (is_dinode and await groups.vouches_for(number)):
+                is_recorded = is_dinode and await groups.vouches_for(number)
+                is_genuine = is_recorded or bool(fmt.fsid_of(block)) or await history.has_copy(block)
+                if is_later and is_genuine:
                     hidden.add(number)
     return sorted(hidden)
 
@@ -112,7 +113,7 @@ async def searched_runs(
 ) -> AsyncIterator[list[tuple[int, int]]]:
     """Yields batches of runs that cover the unclaimed blocks, except those that a trusted bitmap records as free. For a
     wide search, they cover all blocks."""
-    indexes = sorted({*groups.differing(), *groups.doubted})
+    indexes = range(len(survey.claims.groups)) if groups.is_wide else sorted({*groups.differing(), *groups.doubted})
     done, total = 0, sum(map(groups.unsearched, indexes))
     for index in indexes:
         _, first, count = survey.claims.groups[index]
@@ -120,7 +121,7 @@ async def searched_runs(
             total -= groups.unsearched(index)
             continue
         wanted = select(survey.claims.states(index), (FREE,)) & select(survey.shared.states(index), (FREE,))
-        if index not in groups.doubted:
+        if index not in groups.doubted and not groups.is_wide:
             wanted &= select(await groups.states(index) or b"", (USED, UNLINKED, DINODE_STATE))
         runs = [
             (at, min(PIECE, end - at))
@@ -136,6 +137,7 @@ async def searched_runs(
 
 
 async def scan(survey: Survey, groups: Groups, history: History, is_empty: Callable[[int, int], bool]) -> Found:
+    """Searches the unclaimed blocks. A wide search also reads the data of files, because they may be outdated."""
     found, blocks = Found(), survey.blocks
     claimed: list[int] = []
     async for runs in searched_runs(survey, groups, is_empty):

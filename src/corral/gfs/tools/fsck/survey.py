@@ -81,9 +81,10 @@ class Survey:
         self.given_up: Final[set[int]] = set()  # The loss of these dinodes has been reported.
         self.has_lost_pointers = False  # A directory or an index node is damaged, so only a search finds its children.
         self.lacks_children = False  # A count or a name shows a leaf or a dinode that the search has not found.
-        self.lost_blocks: Final[set[int]] = set()  # Trees and hash tables lead to these damaged blocks.
+        self.lost_blocks: Final[set[int]] = set()  # Entered inodes lead to these damaged blocks.
         self.torn: Final[list[Parts]] = []  # These files have lost nodes of their trees.
-        self.indexed: Final[dict[int, int]] = {}  # Each file with index nodes has the count of blocks from its dinode.
+        self.indexed: Final[dict[int, int]] = {}  # This maps each file with index nodes to its recorded blocks.
+        self.with_strays: Final[set[int]] = set()  # These files lack found nodes of theirs that are recorded as used.
         self.rebuilt: Final[dict[int, str]] = {}  # Each dinode that fsck has made has the text of its finding.
         self.is_suspect = False  # Something is lost or outdated, so there may be more to find.
         self.directories: Final[dict[int, dict[bytes, Name]]] = {}
@@ -237,6 +238,7 @@ class Survey:
 
     async def _remove_attributes(self, parts: Parts, error: BlockDamaged) -> None:
         inode = parts.inode
+        self.lost_blocks.add(error.number)
         message, mode = "its extended attributes are lost", inode.mode
         if inode.flags & fmt.ACCESS_ACL:  # The ACL may have denied what these bits allow.
             mode &= ~0o077

@@ -113,8 +113,9 @@ class Repair:
         raise Unrepairable("the check of the repaired filesystem has found errors; report this with `corral gfs dump`")
 
     async def _first_replay(self) -> Journals:
-        """A replay that takes a block back follows a crash (GFS-84), or the journal has lost its end. Only a crash
-        gives a sound filesystem. Otherwise the newer blocks stay. The search for a missing journal needs a walk too."""
+        """Replays the journals. A trial walk and a second replay follow in two cases. If a journal is missing, the walk
+        shows where to search for it. If the replay has replaced a newer block, the walk shows whether a crash explains
+        that (GFS-84); otherwise the newer block stays."""
         count, found = self.findings.count, {}
         journals = await self._replay(self.replayed, "", {})
         if journals.missing or journals.takes_back:
@@ -185,8 +186,8 @@ class Repair:
         return _Walked(survey, system, groups, walk, settlement)
 
     async def _first_walk(self, journals: Journals, history: History) -> _Walked:
-        """Walks the filesystem, and does so again if the journals have removed dinodes, or writes that the disk has
-        lost."""
+        """Walks the filesystem. It walks again after it has dropped the images of removed dinodes, and after it has
+        restored lost writes."""
         count = self.findings.count
         walked = await self._walk(journals, history, "", is_first=True)
         if removed := await removed_dinodes(walked.survey, walked.groups):

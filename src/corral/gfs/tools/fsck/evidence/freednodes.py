@@ -4,7 +4,8 @@ extents would fill a hole of the file, or take the place of a later leaf (GFS-10
 from contextlib import suppress
 
 from corral.gfs.disk import format as fmt
-from corral.gfs.disk.format import FREE, BlockDamaged
+from corral.gfs.disk.format import BlockDamaged
+from corral.gfs.tools.fsck.claims import Range, overlaps
 from corral.gfs.tools.fsck.extents import decode_node
 from corral.gfs.tools.fsck.groups import Groups
 from corral.gfs.tools.fsck.parts import Reader
@@ -12,20 +13,25 @@ from corral.gfs.tools.fsck.survey import Survey
 
 
 async def stale_entries(survey: Survey, groups: Groups) -> set[tuple[int, int]]:
-    """Returns each such entry as the blocks of its index node and of its child."""
+    """Returns the pairs (index node, child) in which the child has been freed."""
     stale: set[tuple[int, int]] = set()
-    for number, counted in sorted(survey.indexed.items()) if groups.differing() else ():
+    unrecorded = [each for index in groups.differing() for each in await groups.unrecorded(index)]
+    for number, counted in sorted(survey.indexed.items()) if unrecorded else ():
         with suppress(BlockDamaged):
-            stale |= await _of_file(survey, groups, number, counted)
+            stale |= await _of_file(survey, groups, number, counted, unrecorded)
     return stale
 
 
-async def _of_file(survey: Survey, groups: Groups, number: int, counted: int) -> set[tuple[int, int]]:
-    """The bitmap may be the outdated block instead. So the totals must confirm it, or the file must have the `counted`
-    blocks without these entries."""
+async def _of_file(
+    survey: Survey, groups: Groups, number: int, counted: int, unrecorded: list[Range]
+) -> set[tuple[int, int]]:
+    """Returns the stale entries of one file. A child that is recorded as free proves nothing alone, because the bitmap
+    may be outdated. Either the totals confirm the bitmap, or the file without these children has `counted` blocks, as
+    its dinode records."""
     blocks, reader = survey.blocks, Reader(survey.blocks, survey.claims)
-    tree = (await reader.parts(number)).tree
-    freed = {at for at in sorted(tree.nodes) if await groups.state(at) == FREE}
+    parts = await reader.parts(number)
+    tree = parts.tree
+    freed = {at for at in tree.nodes if overlaps(at, at + 1, unrecorded)}
     if not freed:
         return set()
     entries: set[tuple[int, int]] = set()
@@ -35,4 +41,6 @@ async def _of_file(survey: Survey, groups: Groups, number: int, counted: int) ->
     reader.stale.update(entries)
     if (await reader.parts(number)).blocks == counted:
         return entries
+    if not parts.is_torn and parts.blocks == counted and number not in survey.with_strays:
+        return set()  # Nothing else contradicts the tree, and the totals may be as old as the bitmap.
     return {entry for entry in entries if groups.is_confirmed(survey.claims.index_of(entry[1]))}

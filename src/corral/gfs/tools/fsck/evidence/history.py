@@ -20,7 +20,7 @@ from corral.gfs.tools.fsck.replay import Journals, sound_blocks
 
 SKEW: Final = 600 * SECOND  # The clocks of two nodes are assumed to differ by less.
 NEVER: Final = 1 << 64
-_KINDS: Final = (fmt.DINODE, fmt.EXTENT_NODE, fmt.LEAF)
+_KINDS: Final = (fmt.DINODE, fmt.EXTENT_NODE, fmt.LEAF, fmt.XATTR)
 
 
 class Image(NamedTuple):
@@ -34,11 +34,11 @@ class Image(NamedTuple):
     btime_ns: int
     version: int
     generation: int
+    wall_ns: int  # A generation occurs twice if a power failure has undone its first commit (GFS-6).
     number: int
     formal: int
     address: int
     slot: int
-    wall_ns: int
 
 
 @final
@@ -48,9 +48,10 @@ class History:
         self._superblock: Final = superblock
         self._journals: Final = journals
         self._images: Final[dict[tuple[int, int], list[Image]]] = {}
-        self.groups_logged: Final[dict[int, int]] = {}  # This has the highest generation of each header of a group.
-        self.groups_committed: Final[dict[int, int]] = {}  # This leaves out the images that may be of a torn commit.
-        self._written: Final[dict[int, list[Range]]] = {}  # Commits have reached these blocks of each journal.
+        # These map the header of each group to its highest generation: in any image, and in completed commits only.
+        self.groups_logged: Final[dict[int, int]] = {}
+        self.groups_committed: Final[dict[int, int]] = {}
+        self._written: Final[dict[int, list[Range]]] = {}  # Commits have written these blocks of each slot's ring.
         self._since: Final[dict[int, int]] = {}  # Each journal has all its commits from this time on.
 
     async def load(self, progress: Progress, *, only_runs: bool = False) -> None:
@@ -67,7 +68,7 @@ class History:
             self._written[slot] = merged([(first, first + count) for first, count in ring.runs(0, reach)])
             if only_runs:
                 continue
-            # A commit with a successor was whole once, even if it is damaged now.
+            # Only the newest commit can be torn. Each earlier one was completed, even if it is damaged now.
             runs = (run for header in headers[1:] for run in ring.runs(header.position, header.length))
             ended = merged([(first, first + count) for first, count in runs])
             rest = (start + length) % ring.blocks
@@ -101,7 +102,7 @@ class History:
             dinode = dinodes.get(owner, fmt.ZERO_BLOCK)
             formal, wall_ns = formal_of(block) or formal_of(dinode), 0 if header is None else header.wall_ns
             order = header is not None, stamp_of(dinode)[1], generation_of(dinode), generation_of(block)
-            image = Image(*order, number, formal, address, slot, wall_ns)
+            image = Image(*order, wall_ns, number, formal, address, slot)
             self._images.setdefault((kind, owner), []).append(image)
 
     def _add_group(self, block: bytes, *, is_committed: bool) -> None:

@@ -55,8 +55,8 @@ async def doubt_restored(survey: Survey, groups: Groups) -> None:
 
 
 async def removed_dinodes(survey: Survey, groups: Groups) -> set[int]:
-    """Returns the dinodes that only a damaged journal has, and whose blocks a later file uses for data. Their removal
-    is lost, unless a trusted bitmap still records them."""
+    """Returns the dinodes from damaged journals whose blocks are now data of a newer file. A lost commit has removed
+    them. A dinode that a trusted bitmap records is not returned."""
     contested, times = merged(survey.claims.contested), {}
     for number in sorted(survey.blocks.lost - survey.reserved):
         is_contested = overlaps(number, number + 1, contested) and survey.is_entered(number)
@@ -71,6 +71,7 @@ async def removed_dinodes(survey: Survey, groups: Groups) -> set[int]:
 
 
 def _has_freed(old: Parts, new: Parts) -> bool:
+    """Returns whether the version `new` shows that the file was removed, or has freed written blocks of `old`."""
     if not new.inode.nlink or new.inode.formal != old.inode.formal:
         return bool(old.inode.nlink)
     if not new.is_whole:

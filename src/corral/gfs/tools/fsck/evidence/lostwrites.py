@@ -35,8 +35,10 @@ async def _is_newer(history: History, image: Image, dinode: bytes) -> bool:
         return False
     logged = await history.read(image)
     if image.generation == generation_of(dinode) + 1 and differs_only_in_times(logged, dinode):
-        # No flush precedes such a commit (GFS-6). After a power failure, the replay of the former holder can undo it.
-        others = history.images(fmt.EXTENT_NODE, image.number) + history.images(fmt.LEAF, image.number)
+        # A power failure can undo such a commit (GFS-6): the replay of the node that had the lock before writes the
+        # older dinode again. That is no lost write, unless the commit has other blocks of the file.
+        kinds = fmt.EXTENT_NODE, fmt.LEAF, fmt.XATTR
+        others = [each for kind in kinds for each in history.images(kind, image.number)]
         if not any((each.btime_ns, each.version) == (image.btime_ns, image.version) for each in others):
             return False
     return changed_at(logged) >= changed_at(dinode)

@@ -82,7 +82,7 @@ class Owners:
         if count:
             message = f"{count} blocks are recorded as used, but no file has them; any data in them is lost"
             findings.add_unnamed("no owner", first, message)
-        elif groups.counted is None and groups.doubted:
+        elif groups.counted is None and (groups.doubted or groups.is_wide):
             findings.add_unnamed("no owner", 0, "a bitmap and the totals are lost, so missing data cannot be noticed")
         elif lacking > 0 or (lacking and groups.damaged):
             message = f"the files have {abs(lacking)} blocks {'less' if lacking > 0 else 'more'} than the totals record"

@@ -22,7 +22,7 @@ async def has_reached_all(survey: Survey, groups: Groups) -> bool:
     lost = await _lost(survey, groups, {each.entry.number for each in survey.missing})
     if groups.counted is not None and groups.counted.dinodes > groups.claimed().dinodes + len(lost):
         return False
-    for index in groups.differing():
+    for index in groups.differing() if groups.claimed() != groups.counted else ():
         if not all(number in lost or survey.is_entered(number) for number in await groups.recorded_dinodes(index)):
             return False
     return not (survey.missing and await _is_contradicted(survey, groups))

@@ -1,8 +1,8 @@
 """Finds the commits of a journal whose dinode or extent nodes are lost, and whose place does not follow from mkfs.
 
-A log header has its slot and its position in the ring. The lists of its commit have its sequence number, and they name
-each image by its checksum. So the blocks of a commit can be put in order wherever they lie. The replay checks them as
-it checks any journal.
+A log header has its slot and its position in the ring. The descriptors and revokes of its commit have its sequence
+number, and the descriptors name each image by its checksum. So the blocks of a commit can be put in order wherever they
+lie. The replay checks them as it checks any journal.
 """
 
 from collections.abc import Callable
@@ -21,7 +21,8 @@ from corral.gfs.tools.fsck.survey import Survey
 
 BLOCKS_MAX: Final = 1 << 20  # blocks of lost journals that are kept: 4 GiB. A journal with more counts as damaged.
 
-_Key = tuple[int, int]  # This is the number and the checksum of an image, or the kind and the sequence of a list.
+# This identifies a block of a commit: (home block, checksum) for an image, and (kind, sequence) for any other block.
+_Key = tuple[int, int]
 
 
 async def search_rings(survey: Survey, groups: Groups, is_empty: Callable[[int, int], bool]) -> dict[int, Ring]:
@@ -37,6 +38,8 @@ async def search_rings(survey: Survey, groups: Groups, is_empty: Callable[[int, 
 
 @final
 class _Pieces:
+    """Collects the journal blocks that a search finds, and orders them into rings."""
+
     def __init__(self, survey: Survey) -> None:
         self._survey: Final = survey
         self.headers: Final[dict[int, dict[LogHeader, int]]] = {}  # This has their addresses, by the slot.
@@ -58,11 +61,12 @@ class _Pieces:
                 most = min(BLOCKS_MAX, survey.blocks.end)
                 if head["uuid"] == survey.superblock.uuid and header.position < most and header.plausible(most):
                     self.headers.setdefault(head["slot"], {})[header] = address
-            elif self._keys.get(address - 1, (0, 0))[1] != key[1]:  # Otherwise it belongs to the commit before it.
+            elif self._keys.get(address - 1, (0, 0))[1] != key[1]:  # Otherwise its position finds it.
                 self._places[key] = address
 
     async def ring(self, slot: int) -> Ring | None:
-        """Returns None if the highest commit is not the latest. It may be of a ring that a repair has replaced."""
+        """Builds the ring of a slot. Returns None if the commit with the highest sequence is not the newest by its
+        time, because the commits may then be of two different rings."""
         headers = sorted(self.headers[slot], key=lambda header: (header.sequence, header.wall_ns))
         if headers[-1].wall_ns < max(header.wall_ns for header in headers):
             return None
@@ -80,7 +84,7 @@ class _Pieces:
 
     async def _commit(self, header: LogHeader, address: int) -> list[int]:
         """Returns the addresses of a commit. Each block follows the one before it, unless it is found elsewhere. A
-        block that neither a list nor its fsid confirms may be the data of a guest, and gets the address 0."""
+        block that neither a descriptor nor its fsid confirms may be the data of a guest, and gets the address 0."""
         blocks, addresses = self._survey.blocks, [address]
         kinds = [fmt.LOG_DESCRIPTOR] * header.descriptors + [fmt.LOG_REVOKES] * header.revoke_blocks
         keys: list[_Key] = [(kind, header.sequence) for kind in kinds]

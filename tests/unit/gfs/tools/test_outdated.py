@@ -1,0 +1,126 @@
+"""A block that is sound but outdated misleads no repair (GFS-106, GFS-144, GFS-145)."""
+
+import pytest
+
+from corral.gfs.disk import extent
+from corral.gfs.disk import format as fmt
+from tests.support.gfs.aged import fill, owned
+from tests.support.gfs.lun import Lun, named
+from tests.support.gfs.mounted import ME
+from tests.support.gfs.world import BLOCK
+
+pytestmark = pytest.mark.interpreted
+
+
+@pytest.fixture(autouse=True)
+def small_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(extent, "ROOT_ITEMS", 3)
+    monkeypatch.setattr(extent, "NODE_ITEMS", 4)
+
+
+def header_of(m: Lun, path: str) -> int:
+    return m.volume.rgrp_of(m.number(path)).number
+
+
+def set_attribute(m: Lun, path: str, value: bytes) -> int:
+    """Returns the block of the attribute."""
+    m.run(m.fs.setxattr(m.ino(path), b"user.note", value, 0, ME))
+    m.remount()
+    return m.volume.inodes.known(m.ino(path)).xattr
+
+
+def test_an_old_bitmap_with_old_totals_takes_no_leaf_from_a_whole_tree() -> None:
+    m = Lun()
+    m.thin("image", b"A", 20)
+    old = {at: m.block(at) for at in (header_of(m, "image"), m.volume.system[b"statfs"][1])}
+    m.thin("image", b"A", 32)
+    m.forget()
+    assert m.read("image") in m.repaired(old)[1].values()
+
+
+@pytest.mark.parametrize("is_destroyed", [False, True])
+def test_an_undone_commit_of_times_hides_no_later_one_of_its_generation(is_destroyed: bool) -> None:
+    m = Lun(128)
+    old = m.block(number := m.thin("image", b"A", 2))
+    m.move_to(1)
+    m.write("image", b"A")
+    assert m.repaired({number: old})[0].clean
+    m.write("image", content := b"B" * 8 * BLOCK)
+    assert m.repaired({number: fmt.ZERO_BLOCK if is_destroyed else old})[1]["/image"] == content
+
+
+def test_a_lost_change_of_an_attribute_is_reported() -> None:
+    m = Lun(128)
+    old = {at: m.block(at) for at in (set_attribute(m, "log", b"old"), m.number("log"))}
+    set_attribute(m, "log", b"new")
+    assert named(m.repaired(old)[0], "possibly old") == {"/log"}
+
+
+def test_lost_attributes_make_no_room_for_a_freed_leaf() -> None:
+    m = Lun()
+    m.thin("image", b"A", 32)
+    lost = [set_attribute(m, "image", b"x"), header_of(m, "image")]
+    m.trim("image", 16, 16)
+    m.forget()
+    assert m.read("image") == m.repaired(dict.fromkeys(lost, fmt.ZERO_BLOCK))[1]["/image"]
+
+
+def test_an_outdated_tree_without_a_bitmap_is_in_doubt() -> None:
+    """The found leaves complete its count, but it also reaches freed ones."""
+    m = Lun(128)
+    m.write("room", bytes(90 * BLOCK))
+    m.thin("image", b"A", 32)
+    damage = {m.leaf("image"): m.block(m.leaf("image")), header_of(m, "image"): fmt.ZERO_BLOCK}
+    m.trim("image", 16, 16)
+    m.rm("room")
+    m.remount()
+    for block in range(17, 33, 2):
+        m.write("image", b"B" * BLOCK, block * BLOCK)
+    m.forget()
+    m.forget()
+    assert "/image" in named(m.repaired(damage)[0], "doubtful")
+
+
+def test_a_file_that_may_be_forged_loses_only_its_contested_blocks() -> None:
+    m = Lun(128)
+    m.write("image", b"A" * 2 * BLOCK)
+    m.write("room", bytes(200 * BLOCK))
+    m.mkdir("d")
+    m.touch("d/new")
+    fill(m, "ballast")
+    m.remount()
+    old, number = {m.number("image"): m.block(m.number("image"))}, m.number("d/new")
+    for path in ("image", "room"):
+        m.truncate(path, 0)
+    m.remount()
+    m.volume.journal.fsid = 0
+    m.write("d/new", b"B" * 190 * BLOCK)
+    m.forget()
+    m.forget()
+    lost = [m.number("d"), *(each.number for each in m.volume.rgrps)]
+    assert m.repaired(old | dict.fromkeys(lost, fmt.ZERO_BLOCK))[1][f"/lost+found/#{number}"].count(b"B") == 188 * BLOCK
+
+
+@pytest.mark.parametrize("has_totals", [True, False])
+def test_an_old_bitmap_vouches_for_no_dinode_that_a_guest_has_written(has_totals: bool) -> None:
+    m = Lun()
+    m.write("victim", content := b"A" * 8 * BLOCK)
+    m.write("guest", b"B" * 2 * BLOCK)
+    removed = {m.volume.kernel.number_of(m.touch(f"removed{index}")) for index in range(30)}
+    fill(m, "ballast")
+    m.remount()
+    damage = {header_of(m, "guest"): m.block(header_of(m, "guest"))}
+    for index in range(30):
+        m.rm(f"removed{index}")
+    m.remount()
+    m.write("guest", b"B" * 20 * BLOCK)
+    m.remount()
+    place, thief = min(owned(m.disk.content, m.number("guest")) & removed), bytearray(m.block(m.number("victim")))
+    head = fmt.DINODE_HEAD.read(thief, fmt.HEADER_SIZE) | {"formal": 99999, "ctime_ns": 1 << 62}
+    fmt.DINODE_HEAD.pack_into(thief, fmt.HEADER_SIZE, *head.values())
+    m.write("guest", fmt.seal(thief, fmt.DINODE, place, 1) * 20)
+    m.trim("ballast", 2000, 300)
+    m.forget()
+    _, files = m.repaired(damage if has_totals else damage | {m.volume.system[b"statfs"][1]: fmt.ZERO_BLOCK})
+    assert [path for path in files if files[path] == content] == ["/victim"]
+    assert "/guest" in files
