@@ -124,3 +124,23 @@ def test_an_old_bitmap_vouches_for_no_dinode_that_a_guest_has_written(has_totals
     _, files = m.repaired(damage if has_totals else damage | {m.volume.system[b"statfs"][1]: fmt.ZERO_BLOCK})
     assert [path for path in files if files[path] == content] == ["/victim"]
     assert "/guest" in files
+
+
+def test_a_removed_file_that_a_wide_search_finds_hides_no_lost_write() -> None:
+    """It claims the blocks that the outdated file lacks, so none is left without an owner."""
+    m = Lun()
+    m.touch("grown")
+    m.mkdir("d")
+    m.write("d/lost", b"")
+    m.write("removed", b"A" * 40 * BLOCK)
+    fill(m, "ballast")
+    m.remount()
+    old = {m.number(path): m.block(m.number(path)) for path in ("grown", "removed")}
+    m.truncate("removed", 0)
+    m.remount()
+    m.write("grown", b"B" * 8 * BLOCK)
+    m.sync()
+    m.rm("removed")
+    m.truncate("ballast", 0)
+    m.forget()
+    assert m.repaired(old | {m.number("d"): fmt.ZERO_BLOCK})[0].unnamed

@@ -84,7 +84,7 @@ class Owners:
             findings.add_unnamed("no owner", first, message)
         elif groups.counted is None and (groups.doubted or groups.is_wide):
             findings.add_unnamed("no owner", 0, "a bitmap and the totals are lost, so missing data cannot be noticed")
-        elif lacking > 0 or (lacking and groups.damaged):
+        elif lacking > 0 or (lacking and (groups.damaged or groups.is_wide)):  # A removed file may mask a loss.
             message = f"the files have {abs(lacking)} blocks {'less' if lacking > 0 else 'more'} than the totals record"
             findings.add_unnamed("no owner", 0, f"{message}; a file may lack its last changes")
 
