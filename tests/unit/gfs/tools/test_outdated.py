@@ -144,3 +144,26 @@ def test_a_removed_file_that_a_wide_search_finds_hides_no_lost_write() -> None:
     m.truncate("ballast", 0)
     m.forget()
     assert m.repaired(old | {m.number("d"): fmt.ZERO_BLOCK})[0].unnamed
+
+
+@pytest.mark.parametrize("sizes", [(6000, 30), (30, 6000)])
+def test_outdated_attributes_put_no_extents_in_doubt(sizes: tuple[int, int]) -> None:
+    m = Lun()
+    m.thin("image", b"A", 8)
+    old = m.block(number := set_attribute(m, "image", bytes(sizes[0])))
+    set_attribute(m, "image", bytes(sizes[1]))
+    assert m.read("image") == m.repaired({number: old})[1].get("/image")
+
+
+@pytest.mark.parametrize("freed", [1, 2])
+def test_a_freed_leaf_below_a_lost_node_displaces_no_smaller_one(freed: int) -> None:
+    """The count cannot choose between leaves of the same size, so the file is in doubt."""
+    m = Lun()
+    number = m.thin("image", b"A", 13)
+    m.trim("image", 8 * freed, 8)
+    m.forget()
+    m.remount()
+    content, lost = m.read("image"), [*owned(m.disk.content, number), header_of(m, "image")]
+    found = m.repaired(dict.fromkeys(lost, fmt.ZERO_BLOCK))[1][f"/lost+found/#{number}"]
+    assert found.endswith(b"A")
+    assert found == content or freed == 1

@@ -150,6 +150,14 @@ class FoundExtents:
                 if any(stamp[1] > inode.ctime_ns and not may_belong(stamp, inode.stamp) for stamp in stamps):
                     survey.guess(number, (await survey.reader.parts(number)).tree.items)
 
+    async def doubt_miscounted(self) -> None:
+        """Doubts each file with a wrong count, unless the count is right with the attribute blocks that are in use."""
+        for parts in self._survey.miscounted:
+            blocks = {*parts.meta[: parts.attributes], *self._found.attributes.get(parts.inode.number, ())}
+            used = [await self._groups.state(at) for at in sorted(blocks)].count(USED)
+            if not used or parts.blocks - parts.attributes + used != parts.inode.blocks:
+                self._survey.guess(parts.inode.number, parts.tree.items)
+
     async def note_strays(self) -> None:
         """Notes the files that look whole, although the search has found further nodes of theirs in used blocks."""
         survey = self._survey
@@ -223,13 +231,19 @@ class FoundExtents:
         in_use = {leaf.number for leaf in leaves if await self._groups.shows_use(leaf.number)}
         is_unharmed = not (tree.gaps or tree.misplaced or tree.has_stale)
         may_be_whole = is_unharmed and parts.attributes_lost is not None and 0 < lacking <= fmt.XATTR_BLOCKS_MAX
-        for leaf in [*leaves, *old]:
+        waiting, has_chosen = [(leaf, False) for leaf in (*leaves, *old)], False
+        for leaf, has_waited in waiting:
             first, end = leaf.span
             gap = next((gap for gap in tree.gaps if gap.first <= first and end <= gap.end), None)
             is_hidden = tree.hides_leaves and not leaf.is_free and not may_be_whole
             is_wanted = is_hidden if gap is None else gap.level > 0 or leaf.number == gap.error.number
-            is_wanted = (is_wanted and lacking > 0) or (leaf.number in in_use and lacking + lost_nodes > 0)
-            if is_wanted and not overlaps(first, end, spans) and not overlaps(first, end, mapped):
+            if overlaps(first, end, spans) or overlaps(first, end, mapped):
+                continue
+            is_unsure = is_wanted and leaf.number not in in_use
+            if is_unsure and not has_waited and sum(item[2] for item in leaf.items) >= lacking and leaf not in old:
+                waiting.append((leaf, True))  # It exceeds the count, so it may be a freed one.
+                has_chosen |= not leaf.is_free
+            elif (is_wanted and lacking > 0) or (leaf.number in in_use and lacking + lost_nodes > 0):
                 kept, refused = await self._take(inode.number, leaf, parts.family)
                 unproven += [] if leaf.is_current else kept
                 insort(spans, leaf.span)
@@ -241,7 +255,7 @@ class FoundExtents:
             return  # No hidden leaf is found, and the lost attributes explain the missing blocks.
         if lacking > 0 and tree.has_lost_index:
             self._survey.lacks_children = True
-        if lacking or (old and unproven):  # Otherwise the number of blocks in the dinode confirms the leaves.
+        if lacking or old or has_chosen:  # Otherwise the number of blocks in the dinode confirms the leaves.
             self._survey.guess(inode.number, unproven)
         if lacking and self._history.may_lack_replay():  # A lost commit may have freed the missing node, and more.
             self._survey.guess(inode.number, tree.items + added)

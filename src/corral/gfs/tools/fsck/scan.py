@@ -63,13 +63,14 @@ def names_in_leaf(block: bytes) -> list[Name]:
 
 @final
 class Found:
-    """The blocks that a scan has found. `leaves` and `nodes` map each inode to the blocks that name it as their
-    owner."""
+    """The blocks that a scan has found. `attributes`, `leaves` and `nodes` map each inode to the blocks that name it as
+    their owner."""
 
     def __init__(self) -> None:
         self.dinodes: Final[array[int]] = array("Q")
         self.others: Final[array[int]] = array("Q")  # This has all blocks but the dinodes.
         self.quotas: Final[list[int]] = []
+        self.attributes: Final[dict[int, list[int]]] = {}
         self.leaves: Final[dict[int, list[int]]] = {}
         self.nodes: Final[dict[int, list[int]]] = {}
 
@@ -78,6 +79,8 @@ class Found:
         (self.dinodes if kind == fmt.DINODE else self.others).append(number)
         if kind == fmt.QUOTA_BLOCK:
             self.quotas.append(number)
+        elif kind == fmt.XATTR:
+            self.attributes.setdefault(owner_of(block), []).append(number)
         elif kind in (fmt.LEAF, fmt.EXTENT_NODE):
             (self.leaves if kind == fmt.LEAF else self.nodes).setdefault(owner_of(block), []).append(number)
 

@@ -83,6 +83,7 @@ class Survey:
         self.lacks_children = False  # A count or a name shows a leaf or a dinode that the search has not found.
         self.lost_blocks: Final[set[int]] = set()  # Entered inodes lead to these damaged blocks.
         self.torn: Final[list[Parts]] = []  # These files have lost nodes of their trees.
+        self.miscounted: Final[list[Parts]] = []  # Either the trees or the attributes of these files are outdated.
         self.indexed: Final[dict[int, int]] = {}  # This maps each file with index nodes to its recorded blocks.
         self.with_strays: Final[set[int]] = set()  # These files lack found nodes of theirs that are recorded as used.
         self.rebuilt: Final[dict[int, str]] = {}  # Each dinode that fsck has made has the text of its finding.
@@ -232,7 +233,9 @@ class Survey:
                 self.is_suspect = True
                 message = f"its inode counts {inode.blocks} blocks, but it has {total}; a part of it may be outdated"
                 self.findings.add("block count", number, message, number)
-                if parts.tree.nodes:
+                if parts.tree.nodes and parts.attributes:
+                    self.miscounted.append(parts)
+                elif parts.tree.nodes:
                     self.guess(number, parts.tree.items)
             await self.blocks.edit(number, {"blocks": total})
 

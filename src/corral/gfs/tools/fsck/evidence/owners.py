@@ -79,12 +79,14 @@ class Owners:
                         first, count = first or low, count + high - low
         # A lost dinode has its own finding. It adds a free block and takes an inode, so it does not change these sums.
         lacking = 0 if groups.counted is None else sum(groups.claimed()) - sum(groups.counted) - len(nodes)
+        # A removed file that has come back can claim the blocks that another file has lost.
+        may_have_removed = groups.damaged or (groups.is_wide and groups.differing())
         if count:
             message = f"{count} blocks are recorded as used, but no file has them; any data in them is lost"
             findings.add_unnamed("no owner", first, message)
         elif groups.counted is None and (groups.doubted or groups.is_wide):
             findings.add_unnamed("no owner", 0, "a bitmap and the totals are lost, so missing data cannot be noticed")
-        elif lacking > 0 or (lacking and (groups.damaged or groups.is_wide)):  # A removed file may mask a loss.
+        elif lacking > 0 or (lacking and may_have_removed):
             message = f"the files have {abs(lacking)} blocks {'less' if lacking > 0 else 'more'} than the totals record"
             findings.add_unnamed("no owner", 0, f"{message}; a file may lack its last changes")
 
