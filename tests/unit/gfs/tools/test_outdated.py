@@ -167,3 +167,21 @@ def test_a_freed_leaf_below_a_lost_node_displaces_no_smaller_one(freed: int) -> 
     found = m.repaired(dict.fromkeys(lost, fmt.ZERO_BLOCK))[1][f"/lost+found/#{number}"]
     assert found.endswith(b"A")
     assert found == content or freed == 1
+
+
+def test_an_old_name_does_not_vouch_for_blocks_that_an_old_bitmap_shows_as_free() -> None:
+    m = Lun(128)
+    m.write("removed", b"A" * 4 * BLOCK)
+    m.write("other", b"B" * 4 * BLOCK)
+    m.move_to(1)
+    number, header = m.number("removed"), header_of(m, "removed")
+    damage = {number: m.block(number), m.volume.root: fmt.ZERO_BLOCK}
+    damage |= dict.fromkeys(owned(m.disk.content, number), b"B" * BLOCK)
+    m.rm("removed")
+    m.forget()
+    m.forget()
+    m.move_to(1)
+    damage[header] = m.block(header)
+    m.trim("other", 0, 1)
+    files = m.repaired(damage)[1]
+    assert {path for path in files if not path.startswith("/lost+found")} == {"/log", "/other"}

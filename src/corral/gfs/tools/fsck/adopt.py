@@ -70,9 +70,7 @@ class Adoption:
         self._admission: Final = Admission(survey, groups, history, found)
         self._extents: Final = FoundExtents(survey, groups, history, found)
         self._files: Final[list[Missing]] = []  # These are restored when all sound files have claimed their blocks.
-        self._outdated: Final[set[int]] = (
-            set()
-        )  # The dinodes of these directories were rebuilt, or taken from a journal.
+        self._outdated: Final[set[int]] = set()  # These directories have rebuilt dinodes, or those from a journal.
         self._searched: Final[set[int]] = set()  # The found leaves of these directories have been used.
         self._unproven: Final[dict[int, list[FoundName]]] = {}
         self.orphans: Final = bytearray()
@@ -85,6 +83,8 @@ class Adoption:
                 self._walk.freed.add(number)
         await self._directories()
         for parent, entry in self._walk.old_names:
+            if self._survey.is_entered(entry.number):
+                self._survey.with_old_names.pop(entry.number, None)
             await self._walk.visit(parent, bytearray(entry.pack()))
         await self._restore_directories([])
         for trust in (VOUCHED, DOUBTFUL):
@@ -282,6 +282,8 @@ class Adoption:
                     await walk.remove(directory, missing.entry, "")
             walk.assembled.add(directory)
             parent = await self._parent(directory)
+            only_old = {each.entry.number for each in entries} - {e.entry.number for e in entries if not e.is_old}
+            survey.with_old_names.update(dict.fromkeys(only_old, directory))
             for is_old in (False, True):
                 row = _row([each for each in entries if each.is_proven and each.is_old == is_old])
                 await walk.visit(parent._replace(is_old=is_old), row)

@@ -19,7 +19,7 @@ from corral.gfs.tools.fsck.blocks import Blocks
 from corral.gfs.tools.fsck.claims import Range
 from corral.gfs.tools.fsck.evidence.freednodes import stale_entries
 from corral.gfs.tools.fsck.evidence.history import History
-from corral.gfs.tools.fsck.evidence.lostcommits import doubt_freed, doubt_restored, removed_dinodes
+from corral.gfs.tools.fsck.evidence.lostcommits import doubt_freed, doubt_old_names, doubt_restored, removed_dinodes
 from corral.gfs.tools.fsck.evidence.lostwrites import LostWrites, give_up_images
 from corral.gfs.tools.fsck.evidence.reach import has_reached_all, is_explained
 from corral.gfs.tools.fsck.evidence.rings import search_rings
@@ -247,6 +247,7 @@ class Repair:
             else:
                 await doubt_freed(walked.survey, history, self._survey(self.replayed, {}, ""), journals.damaged)
                 await doubt_restored(walked.survey, walked.groups)
+                await doubt_old_names(walked.survey, walked.groups, history)
                 await give_up_images(walked.survey, history)
                 return walked, orphans
             self._begin_again(journals, count)

@@ -119,6 +119,8 @@ class Walk:
         if parts.damage or parent.is_old:
             survey.directories[number] = {}
             self.assembled.add(number)
+        if parts.inode.flags & fmt.STUFFED and (parent.is_old or number in survey.blocks.lost):
+            survey.with_old_names.update((name_at(parts.names, at).number, number) for at in by_block(parts.names))
         subdirectories = await self.visit(parent, parts.names)
         if number not in survey.directories:
             await self._check_counts(parts, subdirectories)

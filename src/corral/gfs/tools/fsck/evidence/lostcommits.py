@@ -54,6 +54,24 @@ async def doubt_restored(survey: Survey, groups: Groups) -> None:
             survey.guess(number, (await survey.reader.parts(number)).tree.items)
 
 
+async def doubt_old_names(survey: Survey, groups: Groups, history: History) -> None:
+    """Doubts each file that may have been removed, because only an old image of a directory shows that it exists. Its
+    blocks may have had another owner since. A bitmap, the totals, or the last image of the directory exclude that."""
+    if not survey.with_old_names or groups.claimed() == groups.counted:
+        return
+    current: set[int] = set()
+    for directory in () if history.may_lack_replay() else {*survey.with_old_names.values()}:
+        head = await survey.blocks.head(directory)
+        newest = history.newest(fmt.DINODE, directory, head["formal"]).get(directory)
+        if head["flags"] & fmt.STUFFED and newest is not None and history.is_last(newest):
+            current.add(directory)
+    for number, directory in sorted(survey.with_old_names.items()):
+        has_other_evidence = directory in current or survey.links.get(number, 0) < 0
+        if survey.is_entered(number) and not has_other_evidence and await groups.state(number) != fmt.DINODE_STATE:
+            with suppress(BlockDamaged):
+                survey.guess(number, (await survey.reader.parts(number)).tree.items)
+
+
 async def removed_dinodes(survey: Survey, groups: Groups) -> set[int]:
     """Returns the dinodes from damaged journals whose blocks are now data of a newer file. A lost commit has removed
     them. A dinode that a trusted bitmap records is not returned."""
