@@ -266,6 +266,8 @@ class Rgrp(Meta):
             raise damage
         if (counts[FREE], counts[DINODE_STATE], counts[UNLINKED]) != (self.free, self.dinodes, self.unlinked):
             raise BlockDamaged(self.number, "counts do not match its bitmap")
+        if self.blocks < self._each and first_free(self.bits, self.blocks, self._each) >= 0:
+            raise BlockDamaged(self.number, "records a free block beyond its end")
         self._start_allocating()
 
     def _head(self, header: bytearray) -> tuple[Any, ...]:

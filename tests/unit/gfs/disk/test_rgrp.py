@@ -118,6 +118,14 @@ def test_a_wrong_count_is_noticed() -> None:
         reloaded(rgrp)
 
 
+def test_a_free_block_beyond_the_end_is_noticed_although_the_count_is_right() -> None:
+    rgrp = fresh()
+    set_range(rgrp.bits, 240, 1, fmt.USED)
+    set_range(rgrp.bits, 960, 1, fmt.FREE)
+    with pytest.raises(BlockDamaged, match="beyond its end"):
+        reloaded(rgrp)
+
+
 def test_bits_beyond_the_end_are_used() -> None:
     rgrp = fresh(500)
     assert count_state(rgrp.bits, fmt.USED) == fmt.RGRP_BLOCKS_MAX - 500
