@@ -101,7 +101,3 @@ class ThreadControl:
         self._doubts_left = DOUBT_RENEWALS
         if self.table is not None:
             self.table.threads.permit(0, 0, False, 0)
-
-    def errors_handled(self) -> None:
-        if self.table is not None:
-            self.table.threads.errors_handled()

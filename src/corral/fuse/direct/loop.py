@@ -21,7 +21,6 @@ This module has the rules, and makes no system call, so the simulator runs it to
 import errno
 import logging
 import os
-from collections.abc import Callable
 from functools import partial
 from typing import Final, final
 
@@ -78,19 +77,6 @@ class _Slot:
 
 
 @final
-class _WriteCounts:
-    """Stands for `Threads.count_writes` on a mount without the threads."""
-
-    def __init__(self) -> None:
-        self._written = self._durable = 0
-
-    def count_writes(self, written: int, durable: int) -> tuple[int, int]:
-        self._written += written
-        self._durable = max(self._durable, durable)
-        return self._written, self._durable
-
-
-@final
 class DirectLoop:
     """The direct loop of one mount. `watch` is None for a mount without a cluster."""
 
@@ -125,7 +111,7 @@ class DirectLoop:
         self._pump: Final = pump
         self._session: Final = session
         self._hitters: Final = session.hitters
-        self._count_writes: Callable[[int, int], tuple[int, int]] = _WriteCounts().count_writes
+        self._written = self._durable = 0  # Only a mount without the threads has the counts of `count_writes` here.
         self._is_open = False
         self._is_closed = False
         self._sector = SECTOR  # This becomes BLOCK when the disk refuses a transfer of sectors.
@@ -157,7 +143,8 @@ class DirectLoop:
     def count_writes(self) -> tuple[int, int]:
         """Returns the number of writes that the disk has completed into its cache, and of those that a flush of the
         loop or the threads has covered."""
-        return self._count_writes(0, 0)
+        table = self.threads.table
+        return (self._written, self._durable) if table is None else table.threads.count_writes(0, 0)
 
     def ages(self) -> list[tuple[Nanoseconds, bool]]:
         """Returns the age of each transfer that the disk has not answered, and whether it writes. Of those of the
@@ -175,8 +162,7 @@ class DirectLoop:
             self._give_up(calls)
         else:
             self._calls, self._is_open = calls, True
-            if (table := self.threads.open(self._grants, self._adopt, self.take_results)) is not None:
-                self._count_writes = table.threads.count_writes
+            if self.threads.open(self._grants, self._adopt, self.take_results) is not None:
                 self._disk.failing = self.threads.doubt_disk
                 self._slots.extend([_Slot(index) for index in range(SLOTS, SLOTS + THREAD_SLOTS)])
         return self._is_open
@@ -335,7 +321,7 @@ class DirectLoop:
         if slot.opcode == p.FSYNC:
             place = 0
             grant.begin(slot.size)
-            slot.covers = self.count_writes()[0]
+            slot.covers = self._written if self.threads.table is None else self.count_writes()[0]
             self.flushing += 1
             self._pump.rest()
         elif (slot.offset | slot.size) % self._sector:
@@ -349,7 +335,7 @@ class DirectLoop:
                 return slot.converts and self._admit_copy(slot, grant)
         slot.grant, slot.file = grant, grant.number
         self._calls.prepare(slot.index, place)
-        if not slot.converts:
+        if self.threads.table is not None and not slot.converts:
             self._publish(slot, grant, handle)
         return True
 
@@ -401,12 +387,14 @@ class DirectLoop:
 
     def completed(self, results: Results) -> None:
         """Answers the transfers that have ended."""
-        if self.flushing:
-            results = results + self.threads.take_results()
+        table = self.threads.table
+        if self.flushing and table is not None:
+            results = results + table.take_results()
         for index, result in results:  # Errors come first, because they can void a flush of the same batch.
             if result < 0 and -result not in _NOT_BEGUN:
                 self._fail(self._slots[index], OSError(-result, os.strerror(-result)))
-        self.threads.errors_handled()
+        if table is not None:
+            table.threads.errors_handled()
         clearance = self._clearance(writes=False) if not self._is_closed and self._session.may_reply() else 0
         again: list[_Slot] = []
         units: list[_Slot] = []
@@ -455,7 +443,10 @@ class DirectLoop:
             self.write_bytes += size
         else:
             self.flushes += 1
-            self._count_writes(0, slot.covers)
+            if (table := self.threads.table) is None:
+                self._durable = max(self._durable, slot.covers)
+            else:
+                table.threads.count_writes(0, slot.covers)
         self._count_use(slot, now)
         self._calls.reply(slot.index, 0)  # The session learns of the end of the connection when it reads.
         self._free(slot)
@@ -491,7 +482,10 @@ class DirectLoop:
         self._device.writes += 1
         self._device.write_bytes += slot.moved
         if not slot.is_durable:
-            self._count_writes(1, 0)
+            if (table := self.threads.table) is None:
+                self._written += 1
+            else:
+                table.threads.count_writes(1, 0)
 
     def _count_use(self, slot: _Slot, now: Instant) -> None:
         hitters = self._hitters
