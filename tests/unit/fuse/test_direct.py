@@ -413,7 +413,7 @@ def test_the_loop_says_why_it_is_off(tmp_path):
 
 @pytest.mark.parametrize("limit", ["fs.aio-max-nr", "tasks"])
 def test_the_loop_serves_alone_and_has_the_cause_if_the_threads_cannot_start(tmp_path, limit):
-    threads = Mock()
+    threads = Mock(**{f"{name}.return_value": None for name in ("stop", "close", "errors_handled")})
     make = Mock(return_value=threads)
     (threads.start if limit == "tasks" else make).side_effect = OSError(errno.EAGAIN, os.strerror(errno.EAGAIN))
 
