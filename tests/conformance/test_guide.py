@@ -21,7 +21,8 @@ def example(tmp_path: Path) -> Path:
 
 
 def run(directory: Path, *options: str) -> str:
-    command = [sys.executable, "-m", "pytest", "-q", "-rs", *options]
+    """Without a temporary directory of its own, pytest would remove those of earlier runs, which can take minutes."""
+    command = [sys.executable, "-m", "pytest", "-q", "-rs", f"--basetemp={directory}/temporary", *options]
     return subprocess.run(command, cwd=directory, capture_output=True, text=True, timeout=120, check=False).stdout
 
 
