@@ -49,7 +49,7 @@ def pack(source: Path | None, archive: Path) -> None:
                 wheel.extractall(packages)
         else:
             package = Path(corral.__file__).parent if source is None else source / "src/corral"
-            shutil.copytree(package, packages / "corral", ignore=shutil.ignore_patterns("__pycache__"))
+            shutil.copytree(package, packages / "corral")
         compileall.compile_dir(packages, quiet=2, invalidation_mode=py_compile.PycInvalidationMode.TIMESTAMP)
         if not any(packages.glob("corral/dlm/*.so")):
             (prefix / "pure-python").touch()  # Health does not warn of the choice.
