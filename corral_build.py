@@ -222,6 +222,7 @@ COMPILER = ["mypy>=1.11", "msgspec>=0.18.6"]
 # mypy follows the imports into the rest of corral, whose libraries a build environment lacks. It is also less strict
 # than `make types`, because a newer mypy may find more, which is no reason to build nothing.
 MYPY_OPTIONS = ["--config-file=", "--ignore-missing-imports", "--follow-imports=silent"]
+JOINED_BYTES_MAX = 3 << 20  # The memory of the C compiler grows with its file, and the largest module is about so long.
 
 # A wheel carries these files, so that an installed corral can compile itself for other machines.
 RECIPE = ("pyproject.toml", "setup.py", "corral_build.py", "MANIFEST.in", "README.md", "LICENSE")
@@ -279,9 +280,26 @@ def compiled(source: str, *more: str) -> list[Extension]:
     headers = shutil.copytree(include_dir(), "build/runtime", dirs_exist_ok=True, copy_function=shutil.copyfile)
     for extension in found:
         extension.include_dirs = [headers if each == include_dir() else each for each in extension.include_dirs]
+        extension.sources = _joined(extension.sources)
         # A call into Python then goes there at once, and not by way of a stub.
         extension.extra_compile_args = [*extension.extra_compile_args, "-fno-plt"]
     return found
+
+
+def _joined(sources: list[str]) -> list[str]:
+    """Joins the C files that mypyc has generated into fewer ones, and returns the new list of sources. Each of them
+    includes the declarations of all modules, and to read those takes longer than to compile a small module."""
+    generated = [each for each in sources if Path(each).name.startswith("__native_")]
+    texts: list[bytes] = []
+    for text in (Path(each).read_bytes() for each in generated):
+        if texts and len(texts[-1]) + len(text) <= JOINED_BYTES_MAX:
+            texts[-1] += b"\n" + text
+        else:
+            texts.append(text)
+    joined = [f"build/joined{number}.c" for number in range(len(texts))]
+    for path, text in zip(joined, texts, strict=True):
+        Path(path).write_bytes(text)
+    return [*joined, *(each for each in sources if each not in generated)]
 
 
 def may_compile() -> bool:
