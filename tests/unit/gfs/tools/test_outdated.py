@@ -4,7 +4,7 @@ import pytest
 
 from corral.gfs.disk import extent
 from corral.gfs.disk import format as fmt
-from tests.support.gfs.aged import fill, owned
+from tests.support.gfs.aged import fill, owned, share
 from tests.support.gfs.lun import Lun, named
 from tests.support.gfs.mounted import ME
 from tests.support.gfs.world import BLOCK
@@ -185,3 +185,75 @@ def test_an_old_name_does_not_vouch_for_blocks_that_an_old_bitmap_shows_as_free(
     m.trim("other", 0, 1)
     files = m.repaired(damage)[1]
     assert {path for path in files if not path.startswith("/lost+found")} == {"/log", "/other"}
+
+
+def before_replacement(size: int, *, has_old_name: bool = False) -> tuple[Lun, dict[int, bytes]]:
+    """Returns a disk with the file "d/old", and a damage that destroys "d" and undoes all later writes of bitmaps."""
+    m = Lun()
+    m.mkdir("d")
+    m.write("d/old", b"A" * size)
+    m.move_to(int(has_old_name))  # The journal of the other node keeps an image of the directory.
+    m.write("d/sound", b"S" * 2 * BLOCK)
+    m.move_to(0)
+    return m, {each.number: m.block(each.number) for each in m.volume.rgrps} | {m.number("d"): fmt.ZERO_BLOCK}
+
+
+@pytest.mark.parametrize("size", [5, 4 * BLOCK])
+@pytest.mark.parametrize("has_old_name", [False, True])
+@pytest.mark.parametrize("is_erased", [False, True], ids=["alone", "cluster"])
+def test_an_old_bitmap_hides_no_replacement_of_the_same_size(size: int, has_old_name: bool, is_erased: bool) -> None:
+    """Only a mount in a cluster erases the dinode of a removed file."""
+    m, damage = before_replacement(size, has_old_name=has_old_name)
+    damage |= {m.number("d/old"): fmt.ZERO_BLOCK} if is_erased else {}
+    m.write("d/new", b"B" * size)
+    number = m.number("d/new")
+    m.rm("d/old")
+    m.forget()
+    report, files = m.repaired(damage)
+    assert files.get(f"/lost+found/#{number}") == b"B" * size, "GFS-106"
+    assert ("/d/sound" in files) == has_old_name
+    assert report.unnamed, "GFS-145"
+
+
+def test_a_replacement_in_the_blocks_of_the_removed_file_does_not_get_its_name() -> None:
+    m, damage = before_replacement(4 * BLOCK, has_old_name=True)
+    m.touch("d/new")
+    old, blocks = m.number("d/old"), owned(m.disk.content, m.number("d/old"))
+    damage[old] = m.block(old)
+    m.truncate("d/old", 0)
+    m.remount()
+    m.write("d/new", content := b"B" * 4 * BLOCK)
+    m.rm("d/old")
+    m.forget()
+    assert blocks & owned(m.disk.content, number := m.number("d/new"))
+    files = m.repaired(damage)[1]
+    assert b"B" not in files.get("/d/old", b""), "GFS-144"
+    assert files.get(f"/lost+found/#{number}") == content, "GFS-106"
+
+
+def test_a_lost_directory_brings_back_no_file_that_cannot_be_a_replacement() -> None:
+    m = Lun()
+    m.mkdir("d")
+    for name, blocks in (("earlier", 2), ("kept", 2), ("larger", 3)):
+        m.write(f"d/{name}", b"A" * blocks * BLOCK)
+        m.remount()
+    for name in ("earlier", "larger"):
+        m.rm(f"d/{name}")
+    m.forget()
+    number = m.number("d/kept")
+    report, files = m.repaired({m.number("d"): fmt.ZERO_BLOCK})
+    assert (files.keys(), report.unnamed) == ({"/log", f"/lost+found/#{number}"}, False)
+
+
+def test_a_removed_clone_that_may_be_a_replacement_casts_no_doubt_on_its_family() -> None:
+    m = Lun()
+    m.mkdir("d")
+    m.write("image", content := b"A" * 2 * BLOCK)
+    for path in ("d/kept", "d/removed"):
+        share(m, "image", path)
+    m.remount()
+    m.rm("d/removed")
+    m.forget()
+    report, files = m.repaired({m.number("d"): fmt.ZERO_BLOCK})
+    assert list(files.values()).count(content) == 3
+    assert not named(report, "possibly old") | named(report, "doubtful")

@@ -112,12 +112,13 @@ class Families:
         return not all(piece[2] for each in extents if each[1] & SHARE for piece in divide(*range_of(each), runs))
 
     def uncounted(self) -> list[Range]:
-        """Returns the blocks that more files share than their sound family has counted."""
+        """Returns the blocks that more files share than their sound family has counted. A replacement does not count,
+        because either it or the file that it replaces was removed."""
         found: list[Range] = []
         for files in self._files:
             stored = self._stored.get(self._survey.members[files[0]].family)
             if stored is not None and stored.damage is None:
-                borders = self._borders(files)
+                borders = self._borders([each for each in files if each not in self._survey.replacements])
                 for first, references, count in stored.runs:
                     borders[first] -= references
                     borders[first + count] += references

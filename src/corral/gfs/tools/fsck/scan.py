@@ -13,7 +13,7 @@ from corral.gfs.disk.extentnode import MARK
 from corral.gfs.disk.format import BLOCK, DINODE_STATE, FREE, UNLINKED, USED
 from corral.gfs.locking.glock import INODE, Glock
 from corral.gfs.tools.fsck.blocks import changed_at, corrected, kind_of, number_of, owner_of, stamp_of
-from corral.gfs.tools.fsck.claims import merged, ranges_in, select
+from corral.gfs.tools.fsck.claims import Range, merged, ranges_in, select
 from corral.gfs.tools.fsck.conflicts import claimants
 from corral.gfs.tools.fsck.evidence.history import History
 from corral.gfs.tools.fsck.groups import Groups
@@ -111,6 +111,34 @@ async def _placed(survey: Survey, number: int) -> bytes:
     return corrected(bytes(await survey.blocks.device.read(number))) or fmt.ZERO_BLOCK
 
 
+def _unclaimed(survey: Survey, index: int) -> int:
+    """Returns the unclaimed blocks of a group, as a mask for `ranges_in`."""
+    return select(survey.claims.states(index), (FREE,)) & select(survey.shared.states(index), (FREE,))
+
+
+def _runs(ranges: list[Range], is_empty: Callable[[int, int], bool]) -> list[tuple[int, int]]:
+    """Returns the reads that cover these ranges, each as its first block and its length."""
+    return [
+        (at, min(PIECE, end - at))
+        for begin, end in merged(ranges, GAP)
+        for at in range(begin, end, PIECE)
+        if not is_empty(at, at + PIECE)
+    ]
+
+
+async def unclaimed_dinodes(survey: Survey, indexes: list[int], is_empty: Callable[[int, int], bool]) -> list[int]:
+    """Returns the dinodes in the unclaimed blocks of these groups, whatever their bitmaps record."""
+    dinodes: list[int] = []
+    for done, index in enumerate(indexes):
+        survey.progress("groups with nameless files", done, len(indexes))
+        runs = _runs(ranges_in(_unclaimed(survey, index), survey.claims.groups[index][1]), is_empty)
+        for at in range(0, len(runs), PIECES):
+            for number, kind, block in await _metadata_of(survey.blocks.device, runs[at : at + PIECES]):
+                if kind == fmt.DINODE and survey.blocks.is_ours(block) and survey.is_unclaimed(number):
+                    dinodes.append(number)
+    return dinodes
+
+
 async def searched_runs(
     survey: Survey, groups: Groups, is_empty: Callable[[int, int], bool]
 ) -> AsyncIterator[list[tuple[int, int]]]:
@@ -123,15 +151,10 @@ async def searched_runs(
         if is_empty(first, first + count):
             total -= groups.unsearched(index)
             continue
-        wanted = select(survey.claims.states(index), (FREE,)) & select(survey.shared.states(index), (FREE,))
+        wanted = _unclaimed(survey, index)
         if index not in groups.doubted and not groups.is_wide:
             wanted &= select(await groups.states(index) or b"", (USED, UNLINKED, DINODE_STATE))
-        runs = [
-            (at, min(PIECE, end - at))
-            for begin, end in ([(first, first + count)] if groups.is_wide else merged(ranges_in(wanted, first), GAP))
-            for at in range(begin, end, PIECE)
-            if not is_empty(at, at + PIECE)
-        ]
+        runs = _runs([(first, first + count)] if groups.is_wide else ranges_in(wanted, first), is_empty)
         for at in range(0, len(runs), PIECES):
             survey.progress("all blocks" if groups.is_wide else "unclaimed blocks", min(done, total), total)
             batch = runs[at : at + PIECES]

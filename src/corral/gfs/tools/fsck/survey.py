@@ -93,6 +93,7 @@ class Survey:
         self.replaced: Final[set[int]] = set()  # New trees replace these found nodes, so to free them is no loss.
         self.covered: Final[set[int]] = set()  # These sound nodes of damaged files lie in blocks that others claim.
         self.with_old_names: Final[dict[int, int]] = {}  # This maps files to the directories whose images name them.
+        self.replacements: Final[set[int]] = set()  # These entered files may have been removed (replacements.py).
         self.guessed: Final[set[int]] = set()  # These files have written extents that may be outdated.
         self.doubts: Final[dict[int, str]] = {}  # Each of these files may have the data of another, for this reason.
         self._of_family: Final[dict[tuple[int, int], list[Range]]] = {}

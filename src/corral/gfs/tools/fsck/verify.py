@@ -22,6 +22,7 @@ from corral.gfs.tools.fsck.evidence.history import History
 from corral.gfs.tools.fsck.evidence.lostcommits import doubt_freed, doubt_old_names, doubt_restored, removed_dinodes
 from corral.gfs.tools.fsck.evidence.lostwrites import LostWrites, give_up_images
 from corral.gfs.tools.fsck.evidence.reach import has_reached_all, is_explained
+from corral.gfs.tools.fsck.evidence.replacements import Replacements
 from corral.gfs.tools.fsck.evidence.rings import search_rings
 from corral.gfs.tools.fsck.findings import Findings, Progress, Report, Scratch
 from corral.gfs.tools.fsck.groups import Groups
@@ -29,7 +30,7 @@ from corral.gfs.tools.fsck.locate import IsEmpty
 from corral.gfs.tools.fsck.parts import Reader
 from corral.gfs.tools.fsck.remains import groups_in
 from corral.gfs.tools.fsck.replay import Journals
-from corral.gfs.tools.fsck.scan import scan
+from corral.gfs.tools.fsck.scan import Found, scan
 from corral.gfs.tools.fsck.settle import Settlement, settle_superblock
 from corral.gfs.tools.fsck.survey import Survey, Unrepairable
 from corral.gfs.tools.fsck.system import System
@@ -214,19 +215,19 @@ class Repair:
         for number in set(self.repaired.numbers()) - journals.closings.keys():
             self.repaired.forget(number)
 
-    async def _adopt(self, walked: _Walked, history: History) -> tuple[bytearray, bool]:
-        """Searches for the files that the walk has missed. Returns the entries of those without a name, and whether
-        the search was wide enough."""
+    async def _adopt(self, walked: _Walked, history: History) -> tuple[bytearray, Found, bool]:
+        """Searches for the files that the walk has missed. Returns the entries of those without a name, the found
+        blocks, and whether the search was wide enough."""
         survey, system, groups, walk, settlement = walked
         if not groups.may_hide_files():
-            return bytearray(), True
+            return bytearray(), Found(), True
         is_enough = groups.is_wide or await has_reached_all(survey, groups)
         found = await scan(survey, groups, history, self._is_empty)
         root_formal = await system.planned_root() if any(not each.directory for each in survey.missing) else 0
         adoption = Adoption(survey, groups, walk, history, found, root_formal)
         await adoption.run()
         await settlement.quotas.take_found(found.quotas)
-        return adoption.orphans, is_enough or await is_explained(survey, groups, found)
+        return adoption.orphans, found, is_enough or await is_explained(survey, groups, found)
 
     async def _find_files(self, journals: Journals, prefix: str, *, is_first: bool) -> tuple[_Walked, bytearray]:
         """Walks and searches. It begins again if an index node has led to freed nodes, or the search was too narrow."""
@@ -239,15 +240,19 @@ class Repair:
             walked = await self._first_walk(journals, history)
             if self._is_wide:
                 walked.groups.doubt_all()
-            orphans, is_enough = await self._adopt(walked, history)
+            replacements = Replacements(walked.survey, walked.groups)
+            orphans, found, is_enough = await self._adopt(walked, history)
+            if is_enough and not walked.groups.is_wide:
+                await replacements.search(found, orphans, self._is_empty)
             if stale := await stale_entries(walked.survey, walked.groups) - self._stale:
                 self._stale.update(stale)
-            elif not is_enough:
+            elif not is_enough or await replacements.contradict_a_file():
                 self._is_wide = True
             else:
                 await doubt_freed(walked.survey, history, self._survey(self.replayed, {}, ""), journals.damaged)
                 await doubt_restored(walked.survey, walked.groups)
                 await doubt_old_names(walked.survey, walked.groups, history)
+                await replacements.enter(walked.walk, orphans)  # The calls above must not see these claims.
                 await give_up_images(walked.survey, history)
                 return walked, orphans
             self._begin_again(journals, count)

@@ -1,0 +1,120 @@
+"""Finds the files that a bitmap hides although it matches the claims and the totals (GFS-106).
+
+A bitmap may have lost a write that removed one file and created another of the same size, its *replacement*. No total
+changes by that. If their directory is lost too, a narrow search finds only the removed file. The lost write has changed
+the state of both dinodes, so they lie in the same group.
+
+A file that was created and removed again can look exactly like a replacement. So a replacement gets no name, and only
+blocks that no other file has.
+"""
+
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final, final
+
+from corral.gfs.disk import format as fmt
+from corral.gfs.disk.format import DINODE_STATE, FREE, USED, BlockDamaged
+from corral.gfs.tools.fsck.claims import Range, merged, overlaps
+from corral.gfs.tools.fsck.conflicts import claimants
+from corral.gfs.tools.fsck.groups import Groups
+from corral.gfs.tools.fsck.lostfound import disarm
+from corral.gfs.tools.fsck.names import DIRECTORY, Name, name_at, offsets
+from corral.gfs.tools.fsck.parts import Parts, range_of
+from corral.gfs.tools.fsck.scan import Found, unclaimed_dinodes
+from corral.gfs.tools.fsck.survey import Survey
+from corral.gfs.tools.fsck.walk import Walk
+
+_ANY_SIZE: Final = 0
+
+
+@final
+class Replacements:
+    """Collects possible replacements, and adds them to lost+found. It must be created between the walk and the search,
+    while `survey.missing` has the lost dinodes that reachable directories name."""
+
+    def __init__(self, survey: Survey, groups: Groups) -> None:
+        self._survey: Final = survey
+        self._groups: Final = groups
+        self._named: Final = {each.entry.number for each in survey.missing} | survey.system_places
+        self._files: Final[list[tuple[int, int]]] = []  # This has the ctime and the dinode of each one.
+
+    async def search(self, found: Found, orphans: bytearray, is_empty: Callable[[int, int], bool]) -> None:
+        """Reads the free blocks of each trusted group that records a dinode without a current name."""
+        survey = self._survey
+        nameless = await self._nameless(orphans)
+        numbers = set(await unclaimed_dinodes(survey, sorted(nameless), is_empty))
+        numbers.update(number for number in found.dinodes if not survey.is_entered(number))
+        births: dict[int, dict[int, int]] = {}
+        for number in sorted(numbers - survey.blocks.pending.keys()):
+            index = survey.claims.index_of(number)
+            if index not in nameless or await self._groups.state(number) not in (FREE, USED):
+                continue
+            if index not in births:
+                births[index] = await self._earliest_births(nameless[index])
+            with suppress(BlockDamaged):
+                head = await survey.blocks.head(number)
+                is_file = head["nlink"] and head["mode"] >> 12 != DIRECTORY and not head["flags"] & fmt.SYSTEM
+                sizes = births[index].keys() & {head["blocks"], _ANY_SIZE}
+                if is_file and any(head["btime_ns"] >= births[index][size] for size in sizes):
+                    self._files.append((head["ctime_ns"], number))
+
+    async def _nameless(self, orphans: bytearray) -> dict[int, list[int]]:
+        """Returns the dinodes that a trusted bitmap records and that no current name confirms, by their group."""
+        survey, groups = self._survey, self._groups
+        nameless: dict[int, list[int]] = {}
+        in_lost_and_found = (name_at(orphans, at).number for at in offsets(orphans))
+        for number in sorted([*in_lost_and_found, *survey.with_old_names, *survey.given_up]):
+            if number not in self._named and await groups.state(number) == DINODE_STATE and groups.trusts(number):
+                nameless.setdefault(survey.claims.index_of(number), []).append(number)
+        return nameless
+
+    async def _earliest_births(self, numbers: list[int]) -> dict[int, int]:
+        """Maps each size of these inodes, in blocks, to the earliest birth of an inode of that size. A lost dinode may
+        have had any size and any age. It counts too, because a mount in a cluster erases the dinodes that it frees."""
+        survey = self._survey
+        births: dict[int, int] = {}
+        for number in numbers:
+            size, time_ns = _ANY_SIZE, survey.superblock.created_ns
+            if survey.is_entered(number) and number not in survey.blocks.proposed:
+                head = await survey.blocks.head(number)
+                size, time_ns = head["blocks"], head["btime_ns"]
+            births[size] = min(time_ns, births.get(size, time_ns))
+        return births
+
+    def _taken(self, parts: Parts) -> list[Range]:
+        """Returns the blocks of a file that have another owner."""
+        extents = [*parts.tree.items, *((0, at, 1) for at in (parts.inode.number, *parts.meta))]
+        return merged([each for extent in extents for each in self._survey.taken(extent, parts.family)])
+
+    async def contradict_a_file(self) -> bool:
+        """Returns whether a replacement has used a block of an entered file after the last change of that file. That
+        file is then removed or outdated, so a wide search is needed."""
+        uses: list[tuple[int, list[Range]]] = []
+        for time_ns, number in self._files:
+            with suppress(BlockDamaged):
+                uses.append((time_ns, self._taken(await self._survey.reader.parts(number))))
+        if contested := merged([each for _, taken in uses for each in taken]):
+            async for parts, extents in claimants(self._survey, contested):
+                later = merged([each for time_ns, taken in uses if time_ns > parts.inode.ctime_ns for each in taken])
+                if any(overlaps(*range_of(extent), later) for extent in extents):
+                    return True
+        return False
+
+    async def enter(self, walk: Walk, orphans: bytearray) -> None:
+        """Enters the undamaged replacements, newest first, and adds their entries to `orphans`. The claims then exceed
+        the totals, which can hide another loss, so the report warns (GFS-145)."""
+        survey = self._survey
+        for _, number in sorted(self._files, reverse=True):
+            try:
+                parts = await survey.reader.parts(number)
+            except BlockDamaged:
+                continue
+            if self._taken(parts):
+                continue  # A later file has reused its blocks, so it was removed.
+            message = f"inode {number} is recorded as free: either its file was removed, or the bitmap is outdated"
+            survey.findings.add_unnamed("bitmap", number, message)
+            if not parts.is_torn and parts.attributes_lost is None:
+                await walk.enter_parts(parts)
+                survey.replacements.add(number)
+                await disarm(survey.blocks, number, only_unmarked=False)
+                orphans.extend(Name(b"#%d" % number, parts.inode.formal, number, parts.inode.mode >> 12 & 15).pack())
