@@ -257,3 +257,15 @@ def test_a_removed_clone_that_may_be_a_replacement_casts_no_doubt_on_its_family(
     report, files = m.repaired({m.number("d"): fmt.ZERO_BLOCK})
     assert list(files.values()).count(content) == 3
     assert not named(report, "possibly old") | named(report, "doubtful")
+
+
+@pytest.mark.parametrize("path", ["d/small", "d/below/small"])
+def test_a_lost_file_that_only_the_total_of_inodes_shows_is_reported(path: str) -> None:
+    m = Lun()
+    m.mkdir("d")
+    m.mkdir("d/below")
+    m.remount()
+    old = {each.number: m.block(each.number) for each in m.volume.rgrps}
+    m.write(path, b"small")
+    m.forget()
+    assert m.repaired(old | dict.fromkeys([m.number("d"), m.number(path)], fmt.ZERO_BLOCK))[0].unnamed, "GFS-145"

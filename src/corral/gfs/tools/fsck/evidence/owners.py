@@ -77,7 +77,7 @@ class Owners:
                 for low, high, is_node in divide(*each, nodes):
                     if not is_node:
                         first, count = first or low, count + high - low
-        # A lost dinode has its own finding. It adds a free block and takes an inode, so it does not change these sums.
+        # A lost dinode adds a free block and takes an inode, so it does not change these sums.
         lacking = 0 if groups.counted is None else sum(groups.claimed()) - sum(groups.counted) - len(nodes)
         # A removed file that has come back can claim the blocks that another file has lost.
         may_have_removed = groups.damaged or (groups.is_wide and groups.differing())
@@ -89,6 +89,15 @@ class Owners:
         elif lacking > 0 or (lacking and may_have_removed):
             message = f"the files have {abs(lacking)} blocks {'less' if lacking > 0 else 'more'} than the totals record"
             findings.add_unnamed("no owner", 0, f"{message}; a file may lack its last changes")
+        elif (groups.doubted or groups.is_wide) and (inodes := self._unreported_inodes()) > 0:
+            findings.add_unnamed("inode", 0, f"the totals record {inodes} more inodes than were found or reported")
+
+    def _unreported_inodes(self) -> int:
+        """Returns how many inodes the totals count beyond those that are entered or reported as lost. A small file has
+        no other block than its dinode, so only this shows its loss if its name and its bitmap are lost too."""
+        survey, groups = self._survey, self._groups
+        reported = sum(not survey.is_entered(number) for number in survey.given_up | survey.system_places)
+        return 0 if groups.counted is None else groups.counted.dinodes - groups.claimed().dinodes - reported
 
     async def _judge_disputes(self) -> None:
         """Judges the files with blocks that are recorded as free, or that have a second owner."""
