@@ -124,13 +124,15 @@ class Admission:
         recorded, is_trusted = await self._groups.state(number), self._groups.trusts(number)
         if head["flags"] & fmt.SYSTEM:
             return FREE
-        # In the data of a file, an outdated bitmap may record a block that a guest has written.
+        # An outdated bitmap may record a dinode in a block that is now data, where a guest can have forged one.
         if recorded in (DINODE_STATE, UNLINKED) and (is_marked or await self._is_credible(number)):
             return VOUCHED if head["nlink"] or (is_trusted and recorded == DINODE_STATE) else FREE
         is_former = not is_marked and head["btime_ns"] < self._survey.superblock.created_ns
         return FREE if is_trusted or is_former or not head["nlink"] else DOUBTFUL
 
     async def _is_credible(self, number: int) -> bool:
+        """Returns whether a recorded dinode without the fsid is taken for real: the totals confirm its bitmap, no file
+        claims its block, or a journal has a version of it."""
         survey = self._survey
         is_confirmed = self._groups.is_confirmed(survey.claims.index_of(number))
         return is_confirmed or survey.is_unclaimed(number) or await self._is_genuine(number)

@@ -70,7 +70,7 @@ class Adoption:
         self._admission: Final = Admission(survey, groups, history, found)
         self._extents: Final = FoundExtents(survey, groups, history, found)
         self._files: Final[list[Missing]] = []  # These are restored when all sound files have claimed their blocks.
-        self._outdated: Final[set[int]] = set()  # These directories have rebuilt dinodes, or those from a journal.
+        self._outdated: Final[set[int]] = set()  # The dinodes of these directories are rebuilt or from a journal.
         self._searched: Final[set[int]] = set()  # The found leaves of these directories have been used.
         self._unproven: Final[dict[int, list[FoundName]]] = {}
         self.orphans: Final = bytearray()

@@ -151,7 +151,8 @@ class FoundExtents:
                     survey.guess(number, (await survey.reader.parts(number)).tree.items)
 
     async def doubt_miscounted(self) -> None:
-        """Doubts each file with a wrong count, unless the count is right with the attribute blocks that are in use."""
+        """Doubts each file that has another number of blocks than its dinode counts. A file is spared if the number
+        is right with those of its attribute blocks that the bitmaps record: only its attributes are outdated then."""
         for parts in self._survey.miscounted:
             blocks = {*parts.meta[: parts.attributes], *self._found.attributes.get(parts.inode.number, ())}
             used = [await self._groups.state(at) for at in sorted(blocks)].count(USED)
@@ -229,6 +230,7 @@ class FoundExtents:
         # A leaf in use is taken even outside the gaps, because an outdated index node may not list it. The unreadable
         # children of that node may be freed ones, which the dinode no longer counts.
         in_use = {leaf.number for leaf in leaves if await self._groups.shows_use(leaf.number)}
+        # If the tree has no damage, the missing blocks may all be those of the lost attributes.
         is_unharmed = not (tree.gaps or tree.misplaced or tree.has_stale)
         may_be_whole = is_unharmed and parts.attributes_lost is not None and 0 < lacking <= fmt.XATTR_BLOCKS_MAX
         waiting, has_chosen = [(leaf, False) for leaf in (*leaves, *old)], False
@@ -241,7 +243,8 @@ class FoundExtents:
                 continue
             is_unsure = is_wanted and leaf.number not in in_use
             if is_unsure and not has_waited and sum(item[2] for item in leaf.items) >= lacking and leaf not in old:
-                waiting.append((leaf, True))  # It exceeds the count, so it may be a freed one.
+                # This leaf has more blocks than the file lacks, so it may have been freed. It is tried again last.
+                waiting.append((leaf, True))
                 has_chosen |= not leaf.is_free
             elif (is_wanted and lacking > 0) or (leaf.number in in_use and lacking + lost_nodes > 0):
                 kept, refused = await self._take(inode.number, leaf, parts.family)
@@ -260,7 +263,8 @@ class FoundExtents:
         if lacking and self._history.may_lack_replay():  # A lost commit may have freed the missing node, and more.
             self._survey.guess(inode.number, tree.items + added)
         if tree.misplaced or tree.hides_leaves:
-            if not all([await self._groups.shows_use(at) for at in sorted(tree.nodes)]):  # It may reach a freed leaf.
+            # An outdated index node may lead to a freed leaf, unless the bitmaps show that all nodes are in use.
+            if not all([await self._groups.shows_use(at) for at in sorted(tree.nodes)]):
                 self._survey.guess(inode.number, tree.items)
             message = "a wrong index entry or an outdated node has hidden a part of its content; check the file"
             findings.add("unverified", inode.number, message, inode.number)

@@ -50,7 +50,7 @@ class Groups:
         self.recorded = Totals(0, 0)
         self.unlinked: Final[list[int]] = []
         self.doubted: Final[set[int]] = set()
-        self.is_wide = False  # A search trusts no bitmap and no file, and reads all blocks.
+        self.is_wide = False  # If True, the search reads all blocks, because any bitmap or file may be outdated.
         self.outdated: Final[set[int]] = set()  # These have a newer header in a journal, or may have lost one.
         self._restored: Final[set[int]] = set()  # An image from a damaged journal stands in for a lost bitmap.
         self._generations: Final[dict[int, int]] = {}
@@ -205,7 +205,7 @@ class Groups:
         return [index for index, own in self._generations.items() if logged.get(self._entries[index][0], 0) > own]
 
     def doubt_all(self) -> None:
-        """Makes the next search wide."""
+        """Stops trusting the bitmaps, so that the next search reads all blocks."""
         self.is_wide = True
 
     def _fit_totals(self) -> bool:
@@ -222,7 +222,8 @@ class Groups:
         return not self.is_wide and self._survey.claims.index_of(number) not in self.doubted
 
     async def shows_use(self, number: int) -> bool:
-        """Returns whether a block is recorded as used, and nothing points to an error in this very group."""
+        """Returns whether a block is recorded as used by a group that is not in `doubted`. Unlike `trusts`, it can
+        return True in a wide search."""
         return self._survey.claims.index_of(number) not in self.doubted and await self.state(number) == USED
 
     async def shows_removal(self, number: int) -> bool:

@@ -37,7 +37,7 @@ class Tree:
         self.gaps: Final[list[Gap]] = []
         self.misplaced: Final[list[Extent]] = []  # No lookup would find these items, because of the index entries.
         self.strays: Final[set[int]] = set()  # An outdated index node has led to these nodes.
-        self.has_stale = False  # A freed node is left out.
+        self.has_stale = False  # An index node leads to a freed node, which was not read.
         self.hides_leaves = False  # An index node may be outdated, because blocks of the file are missing.
 
     @property

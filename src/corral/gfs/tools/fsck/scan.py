@@ -68,7 +68,7 @@ class Found:
 
     def __init__(self) -> None:
         self.dinodes: Final[array[int]] = array("Q")
-        self.others: Final[array[int]] = array("Q")  # This has all blocks but the dinodes.
+        self.others: Final[array[int]] = array("Q")  # These are the found blocks that are not dinodes.
         self.quotas: Final[list[int]] = []
         self.attributes: Final[dict[int, list[int]]] = {}
         self.leaves: Final[dict[int, list[int]]] = {}
@@ -86,8 +86,10 @@ class Found:
 
 
 async def _hidden(survey: Survey, groups: Groups, history: History, claimed: list[int]) -> list[int]:
-    """Returns those dinodes and extent nodes in `claimed` that are later than the files in whose extents they lie.
-    Reserved space may still have an earlier one. A block that a guest can have forged does not count either."""
+    """Returns the dinodes and extent nodes that outdated files hide. `claimed` lists those found in claimed blocks.
+
+    A block must be newer than the file whose extent covers it, because reserved space may still contain old metadata.
+    It also needs proof that no guest has forged it: the fsid, a copy in a journal, or a bitmap that records it."""
     hidden: set[int] = set()
     places = merged([(number, number + 1) for number in claimed])
     async for parts, extents in claimants(survey, places):

@@ -81,18 +81,20 @@ class Survey:
         self.given_up: Final[set[int]] = set()  # The loss of these dinodes has been reported.
         self.has_lost_pointers = False  # A directory or an index node is damaged, so only a search finds its children.
         self.lacks_children = False  # A count or a name shows a leaf or a dinode that the search has not found.
-        self.lost_blocks: Final[set[int]] = set()  # Entered inodes lead to these damaged blocks.
+        self.lost_blocks: Final[set[int]] = set()  # Entered inodes point to these damaged metadata blocks.
         self.torn: Final[list[Parts]] = []  # These files have lost nodes of their trees.
-        self.miscounted: Final[list[Parts]] = []  # Either the trees or the attributes of these files are outdated.
-        self.indexed: Final[dict[int, int]] = {}  # This maps each file with index nodes to its recorded blocks.
-        self.with_strays: Final[set[int]] = set()  # These files lack found nodes of theirs that are recorded as used.
+        self.miscounted: Final[list[Parts]] = []  # These files have nodes, attributes and a wrong count of blocks.
+        self.indexed: Final[dict[int, int]] = {}  # This maps each file with index nodes to its count of blocks.
+        # The search has found extent nodes of these files that are recorded as used, but are not in their trees.
+        self.with_strays: Final[set[int]] = set()
         self.rebuilt: Final[dict[int, str]] = {}  # Each dinode that fsck has made has the text of its finding.
         self.is_suspect = False  # Something is lost or outdated, so there may be more to find.
         self.directories: Final[dict[int, dict[bytes, Name]]] = {}
         self.files: Final[dict[int, list[Extent]]] = {}
         self.replaced: Final[set[int]] = set()  # New trees replace these found nodes, so to free them is no loss.
         self.covered: Final[set[int]] = set()  # These sound nodes of damaged files lie in blocks that others claim.
-        self.with_old_names: Final[dict[int, int]] = {}  # This maps files to the directories whose images name them.
+        # This maps each file whose name comes from an old image of a directory in a journal to that directory.
+        self.with_old_names: Final[dict[int, int]] = {}
         self.replacements: Final[set[int]] = set()  # These entered files may have been removed (replacements.py).
         self.guessed: Final[set[int]] = set()  # These files have written extents that may be outdated.
         self.doubts: Final[dict[int, str]] = {}  # Each of these files may have the data of another, for this reason.

@@ -45,7 +45,8 @@ class Walk:
         self._reported = 0
         self.assembled: Final[set[int]] = set()  # These directories get their names from leaves of different ages.
         self.old_names: Final[list[tuple[Parent, Name]]] = []  # Their files may have newer names, so they wait.
-        self.freed: Final[set[int]] = set()  # A bitmap shows these found dinodes as removed, so old names do not count.
+        # A bitmap shows these found dinodes as removed, so they get no name from a directory in `assembled`.
+        self.freed: Final[set[int]] = set()
         self.walked: list[int] | None = None  # This collects the directories that are walked, if it is a list.
 
     async def from_root(self) -> None:

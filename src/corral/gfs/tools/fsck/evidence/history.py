@@ -34,7 +34,7 @@ class Image(NamedTuple):
     btime_ns: int
     version: int
     generation: int
-    wall_ns: int  # A generation occurs twice if a power failure has undone its first commit (GFS-6).
+    wall_ns: int  # This orders equal generations, which occur if a power failure has undone a commit (GFS-6).
     number: int
     formal: int
     address: int

@@ -56,7 +56,8 @@ async def doubt_restored(survey: Survey, groups: Groups) -> None:
 
 async def doubt_old_names(survey: Survey, groups: Groups, history: History) -> None:
     """Doubts each file that may have been removed, because only an old image of a directory shows that it exists. Its
-    blocks may have had another owner since. A bitmap, the totals, or the last image of the directory exclude that."""
+    blocks may have had another owner since. The file is not doubted if a bitmap records its dinode, if the totals
+    match the claims, if it has a further name, or if the image is the last version of the directory."""
     if not survey.with_old_names or groups.claimed() == groups.counted:
         return
     current: set[int] = set()

@@ -2,8 +2,9 @@
 
 A narrow search trusts the bitmaps and the files, so it reads neither free nor claimed blocks. But an outdated bitmap or
 file looks sound, and may hide an intact dinode or leaf. The totals do not exclude that, because a lost write may have
-freed as many blocks as it has allocated. So a narrow search counts only if the walk has left nothing to hide, or if
-its result is explained block by block.
+freed as many blocks as it has allocated. So a narrow search is enough in two cases only: the walk had already reached
+every file, or known damage explains each difference between the result and the bitmaps. Otherwise a wide search reads
+the whole device.
 """
 
 from corral.gfs.disk.format import FREE, USED
@@ -15,8 +16,9 @@ from corral.gfs.tools.fsck.survey import Survey
 
 
 async def has_reached_all(survey: Survey, groups: Groups) -> bool:
-    """Returns whether the walk has met every dinode, and lacks no names and no index node. It is called before the
-    search, which may add removed files."""
+    """Returns whether the walk has found a name for every dinode that the bitmaps or the totals count, and no directory
+    or index node is damaged. Call it before the search, because removed files from the search would falsify the
+    counts."""
     if survey.has_lost_pointers or survey.links or any(each.entry.type == DIRECTORY for each in survey.missing):
         return False
     lost = await _lost(survey, groups, {each.entry.number for each in survey.missing})
@@ -44,13 +46,15 @@ async def is_explained(survey: Survey, groups: Groups, found: Found) -> bool:
 
 
 async def _lost(survey: Survey, groups: Groups, named: set[int]) -> set[int]:
-    """Returns the lost dinodes among these and the system files. A name alone may be that of a removed file."""
+    """Returns the dinodes in `named`, and those of system files, that are lost. A dinode does not count if its bitmap
+    records the block as free or as used for something else, because its file may have been removed."""
     absent = [number for number in sorted(named | survey.system_places) if not survey.is_entered(number)]
     return {number for number in absent if await groups.state(number) not in (FREE, USED)}
 
 
 async def _is_contradicted(survey: Survey, groups: Groups) -> bool:
-    """Returns whether a file has a block that a bitmap or another file denies it."""
+    """Returns whether a file claims a block that has a second owner, that is recorded as free, or that is recorded as
+    a dinode although the file uses it for something else."""
     for index in groups.differing():
         if await groups.unrecorded(index) or await groups.misrecorded(index):
             return True

@@ -61,7 +61,8 @@ class _Pieces:
                 most = min(BLOCKS_MAX, survey.blocks.end)
                 if head["uuid"] == survey.superblock.uuid and header.position < most and header.plausible(most):
                     self.headers.setdefault(head["slot"], {})[header] = address
-            elif self._keys.get(address - 1, (0, 0))[1] != key[1]:  # Otherwise its position finds it.
+            elif self._keys.get(address - 1, (0, 0))[1] != key[1]:
+                # A block that directly follows one with the same sequence is found by its position instead.
                 self._places[key] = address
 
     async def ring(self, slot: int) -> Ring | None:
