@@ -240,7 +240,7 @@ class Repair:
             walked = await self._first_walk(journals, history)
             if self._is_wide:
                 walked.groups.doubt_all()
-            replacements = Replacements(walked.survey, walked.groups)
+            replacements = Replacements(walked.survey, walked.groups, history)
             orphans, found, is_enough = await self._adopt(walked, history)
             if is_enough and not walked.groups.is_wide:
                 await replacements.search(found, orphans, self._is_empty)

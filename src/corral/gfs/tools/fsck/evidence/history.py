@@ -48,10 +48,11 @@ class History:
         self._superblock: Final = superblock
         self._journals: Final = journals
         self._images: Final[dict[tuple[int, int], list[Image]]] = {}
-        # These map the header of each group to its highest generation: in any image, and in completed commits only.
+        # These map each header or bitmap of a group to its highest generation: in any image, and in completed commits.
         self.groups_logged: Final[dict[int, int]] = {}
         self.groups_committed: Final[dict[int, int]] = {}
         self._written: Final[dict[int, list[Range]]] = {}  # Commits have written these blocks of each slot's ring.
+        self._ended: Final[dict[int, list[Range]]] = {}  # These blocks of each ring belong to completed commits.
         self._since: Final[dict[int, int]] = {}  # Each journal has all its commits from this time on.
 
     async def load(self, progress: Progress, *, only_runs: bool = False) -> None:
@@ -70,7 +71,7 @@ class History:
                 continue
             # Only the newest commit can be torn. Each earlier one was completed, even if it is damaged now.
             runs = (run for header in headers[1:] for run in ring.runs(header.position, header.length))
-            ended = merged([(first, first + count) for first, count in runs])
+            ended = self._ended[slot] = merged([(first, first + count) for first, count in runs])
             rest = (start + length) % ring.blocks
             async for address, block in sound_blocks(self._device, ring, rest, ring.blocks - length):
                 self._add(block, address, slot, None, {})
@@ -106,7 +107,7 @@ class History:
             self._images.setdefault((kind, owner), []).append(image)
 
     def _add_group(self, block: bytes, *, is_committed: bool) -> None:
-        if kind_of(block) == fmt.RGRP and fmt.fsid_of(block) in (0, self._superblock.fsid):
+        if kind_of(block) in (fmt.RGRP, fmt.RGRP_BITMAP) and fmt.fsid_of(block) in (0, self._superblock.fsid):
             for highest in (self.groups_logged, self.groups_committed)[: 1 + is_committed]:
                 highest[number_of(block)] = max(highest.get(number_of(block), 0), generation_of(block))
 
@@ -136,6 +137,11 @@ class History:
         an added journal that was never written does not count, because it may have the data of a removed image."""
         images = [each for each in self.images(fmt.DINODE, number_of(dinode)) if each.formal == formal_of(dinode)]
         return any(overlaps(each.address, each.address + 1, self._written[each.slot]) for each in images)
+
+    def has_creation(self, number: int, formal: int) -> bool:
+        """Returns whether a journal has the completed commit that created this file."""
+        first = [each for each in self.images(fmt.DINODE, number) if (each.formal, each.generation) == (formal, 1)]
+        return any(e.is_committed or overlaps(e.address, e.address + 1, self._ended[e.slot]) for e in first)
 
     async def has_copy(self, block: bytes) -> bool:
         """Returns whether a commit has exactly this version of a dinode or an extent node."""

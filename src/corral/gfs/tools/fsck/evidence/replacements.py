@@ -14,8 +14,10 @@ from typing import Final, final
 
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.format import DINODE_STATE, FREE, USED, BlockDamaged
+from corral.gfs.tools.fsck.blocks import generation_of
 from corral.gfs.tools.fsck.claims import Range, merged, overlaps
 from corral.gfs.tools.fsck.conflicts import claimants
+from corral.gfs.tools.fsck.evidence.history import History
 from corral.gfs.tools.fsck.groups import Groups
 from corral.gfs.tools.fsck.lostfound import disarm
 from corral.gfs.tools.fsck.names import DIRECTORY, Name, name_at, offsets
@@ -32,9 +34,10 @@ class Replacements:
     """Collects possible replacements, and adds them to lost+found. It must be created between the walk and the search,
     while `survey.missing` has the lost dinodes that reachable directories name."""
 
-    def __init__(self, survey: Survey, groups: Groups) -> None:
+    def __init__(self, survey: Survey, groups: Groups, history: History) -> None:
         self._survey: Final = survey
         self._groups: Final = groups
+        self._history: Final = history
         self._named: Final = {each.entry.number for each in survey.missing} | survey.system_places
         self._files: Final[list[tuple[int, int]]] = []  # This has the ctime and the dinode of each one.
 
@@ -55,8 +58,24 @@ class Replacements:
                 head = await survey.blocks.head(number)
                 is_file = head["nlink"] and head["mode"] >> 12 != DIRECTORY and not head["flags"] & fmt.SYSTEM
                 sizes = births[index].keys() & {head["blocks"], _ANY_SIZE}
-                if is_file and any(head["btime_ns"] >= births[index][size] for size in sizes):
+                has_match = any(head["btime_ns"] >= births[index][size] for size in sizes)
+                if is_file and has_match and not await self._was_removed(number, head["formal"]):
                     self._files.append((head["ctime_ns"], number))
+
+    async def _was_removed(self, number: int, formal: int) -> bool:
+        """Returns whether the journals prove the removal of a file that a trusted group does not record. They do if
+        they have the commit that created it, and no newer bitmap than the disk. `Groups` has compared the header."""
+        survey, history = self._survey, self._history
+        if not history.has_creation(number, formal):
+            return False
+        header, first, _ = survey.claims.groups[survey.claims.index_of(number)]
+        try:
+            for at in filter(history.groups_committed.get, range(header + 1, first)):
+                if generation_of(bytes(await survey.blocks.read(at, fmt.RGRP_BITMAP))) < history.groups_committed[at]:
+                    return False
+        except BlockDamaged:
+            return False
+        return True
 
     async def _nameless(self, orphans: bytearray) -> dict[int, list[int]]:
         """Returns the dinodes that a trusted bitmap records and that no current name confirms, by their group."""
