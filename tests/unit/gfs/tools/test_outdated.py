@@ -242,7 +242,23 @@ def test_a_lost_directory_brings_back_no_file_that_cannot_be_a_replacement() -> 
     m.forget()
     number = m.number("d/kept")
     report, files = m.repaired({m.number("d"): fmt.ZERO_BLOCK})
-    assert (files.keys(), report.unnamed) == ({"/log", f"/lost+found/#{number}"}, False)
+    assert files.keys() == {"/log", f"/lost+found/#{number}"}
+    assert not [each for each in report.findings if "recorded as free: either" in each.message]
+
+
+def test_the_report_warns_that_lost_names_may_hide_files_which_no_count_shows() -> None:
+    m = Lun()
+    m.mkdir("d")
+    for name in ("a", "b"):
+        m.write(f"d/{name}", b"A" * 3 * BLOCK)
+    m.remount()
+    old = {each.number: m.block(each.number) for each in m.volume.rgrps}
+    for blocks in (2, 4):
+        m.write(f"d/new{blocks}", b"B" * blocks * BLOCK)
+    for name in ("a", "b"):
+        m.rm(f"d/{name}")
+    m.forget()
+    assert m.repaired(old | {m.number("d"): fmt.ZERO_BLOCK})[0].unnamed, "GFS-145"
 
 
 def test_a_removed_clone_that_may_be_a_replacement_casts_no_doubt_on_its_family() -> None:

@@ -6,6 +6,9 @@ the state of both dinodes, so they lie in the same group.
 
 A file that was created and removed again can look exactly like a replacement. So a replacement gets no name, and only
 blocks that no other file has.
+
+Other lost writes can keep the totals too, and their files are not found. Only the names would show them, so the report
+warns whenever names are lost and the search was narrow (GFS-145).
 """
 
 from collections.abc import Callable
@@ -27,6 +30,7 @@ from corral.gfs.tools.fsck.survey import Survey
 from corral.gfs.tools.fsck.walk import Walk
 
 _ANY_SIZE: Final = 0
+_UNCONFIRMED: Final = "names are lost, so only the bitmaps show which files existed; check that none is missing"
 
 
 @final
@@ -39,12 +43,15 @@ class Replacements:
         self._groups: Final = groups
         self._history: Final = history
         self._named: Final = {each.entry.number for each in survey.missing} | survey.system_places
+        self._has_lost_directory: Final = any(each.entry.type == DIRECTORY for each in survey.missing)
         self._files: Final[list[tuple[int, int]]] = []  # This has the ctime and the dinode of each one.
 
     async def search(self, found: Found, orphans: bytearray, is_empty: Callable[[int, int], bool]) -> None:
         """Reads the free blocks of each trusted group that records a dinode without a current name."""
         survey = self._survey
         nameless = await self._nameless(orphans)
+        if nameless or self._has_lost_directory:
+            survey.findings.add_unnamed("lost names", 0, _UNCONFIRMED)
         numbers = set(await unclaimed_dinodes(survey, sorted(nameless), is_empty))
         numbers.update(number for number in found.dinodes if not survey.is_entered(number))
         births: dict[int, dict[int, int]] = {}
