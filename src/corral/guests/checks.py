@@ -107,7 +107,7 @@ class Checker:
 
     async def _check_guests(self, scene: Scene) -> None:
         now, guests = self._clock(), scene.records.guests
-        common = self._local.usable_datastores(), all_know_rules(scene.others)
+        common = self._local.usable_datastores, all_know_rules(scene.others)
         keys = {
             uuid: (guest.version, common)
             for uuid, guest in guests.items()

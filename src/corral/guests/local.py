@@ -21,6 +21,7 @@ GRACE_SHARE: Final = 5 / 6  # A planned restart may take this share of the time 
 ARM_S: Final = 10  # A start waits at most this long for the keeper.
 RETRY_IO_S: Final = 10
 EVACUATION_S: Final = 300
+NO_OPTIONS: Final = "its mount of the datastore {} lacks the options rw,lost=kill,grace={}"
 HALTED: Final = "its host has lost the cluster network and the LUN, and has halted it until the record can be written"
 
 log = logging.getLogger("corral.guests")
@@ -69,6 +70,8 @@ class LocalHost:
         self.protected = ledger.protected()
         self.mounts: dict[str, corral.Mount] = {}  # This has the mounts that have not failed, by their datastores.
         self._datastores: dict[str, str] = {}  # This has the same ones by their device numbers.
+        self.usable_datastores: tuple[str, ...] = ()  # These have the mount options that protected guests need.
+        self._grace_max: Final = int(machine.isolation * GRACE_SHARE)
         self._table: dict[str, str] = {}
         self._search_is_due = True
         self.confirmations: dict[str, float] = {}
@@ -94,6 +97,7 @@ class LocalHost:
         devices = self._table = self._machine.devices()
         failed = {devices[each.path] for each in mounts if each.state == "failed" and each.path in devices}
         self.mounts = {each.filesystem: each for each in mounts if each.state != "failed" and each.path in devices}
+        self.usable_datastores = tuple(name for name in sorted(self.mounts) if self._has_options(self.mounts[name]))
         earlier, self._datastores = self._datastores, {devices[each.path]: name for name, each in self.mounts.items()}
         self._search_is_due |= bool(failed) or not earlier.keys() <= self._datastores.keys()
         if not self._search_is_due:
@@ -121,19 +125,16 @@ class LocalHost:
         known = self._datastores
         return {path: known[device] for path, device in self._machine.devices().items() if device in known}
 
-    def usable_datastores(self) -> tuple[str, ...]:
-        return tuple(name for name in sorted(self.mounts) if not self.lack_of(name))
+    def _has_options(self, mount: corral.Mount) -> bool:
+        options = dict(each.partition("=")[::2] for each in mount.options)
+        return options.get("lost") == "kill" and "rw" in options and int(options.get("grace", 120)) <= self._grace_max
 
     def lack_of(self, datastore: str) -> str:
         """Returns the reason why protected guests cannot use a datastore here, or ""."""
         if datastore not in self.mounts:
             others = f", but only of {', '.join(sorted(self.mounts))}" * bool(self.mounts)
             return f"it has no working mount of the datastore {datastore}{others}"
-        options = dict(each.partition("=")[::2] for each in self.mounts[datastore].options)
-        longest = int(self._machine.isolation * GRACE_SHARE)
-        if options.get("lost") == "kill" and "rw" in options and int(options.get("grace", 120)) <= longest:
-            return ""
-        return f"its mount of the datastore {datastore} lacks the options rw,lost=kill,grace={longest}"
+        return "" if datastore in self.usable_datastores else NO_OPTIONS.format(datastore, self._grace_max)
 
     def problems(self) -> Iterator[str]:
         """Yields the reasons why this host cannot run protected guests."""

@@ -119,8 +119,15 @@ class Service:
     @property
     def me(self) -> Host:
         """Returns the state that this host announces to the others, without the report about its guests."""
+        return self._host(self._error_of_records())
+
+    @property
+    def _has_records(self) -> bool:
+        return not self._error_of_records() and self.store.mountpoint is not None
+
+    def _error_of_records(self) -> str:
         is_stuck = self._store_since is not None and self.machine.clock() > self._store_since + STUCK_S
-        return self._host(self._error or f"its mount of {self.machine.datastore} does not answer" * is_stuck)
+        return self._error or f"its mount of {self.machine.datastore} does not answer" * is_stuck
 
     def _host(self, error: str) -> Host:
         now, node, local = self.machine.clock(), self._members.me, self.local
@@ -128,7 +135,7 @@ class Service:
         own = next((each.address for each in self._members.nodes if each.id == node), "").rpartition(":")[0]
         address = self.machine.address or own
         return Host(
-            node, self.machine.boot, self._incarnation, self.machine.memory - others, local.usable_datastores(),
+            node, self.machine.boot, self._incarnation, self.machine.memory - others, local.usable_datastores,
             self.machine.uri or f"qemu+ssh://{address}/system", address, next(local.problems(), error),
             is_away=local.state.standby or self.is_leaving or now < self.drains_until,
             records=self.machine.datastore, has_records=not error and self.store.mountpoint is not None,
@@ -136,7 +143,7 @@ class Service:
         )  # fmt: skip
 
     def _scene(self) -> Scene | None:
-        return Scene(self._members.me, self.records, self.peers.hosts) if self.me.has_records else None
+        return Scene(self._members.me, self.records, self.peers.hosts) if self._has_records else None
 
     def runner(self, since: float) -> Runner:
         ends_after = self.local.promise.ends_after * self._is_watching
@@ -161,10 +168,11 @@ class Service:
         looked_at = -float(STATE_S)
         while True:
             try:
-                if self.machine.clock() >= looked_at + (STATE_S if self.me.takes_guests else BUSY_S):
-                    looked_at = self.machine.clock()
+                now = self.machine.clock()
+                if now >= looked_at + STATE_S or (now >= looked_at + BUSY_S and not self.me.takes_guests):
+                    looked_at = now
                     await self._look(self.local.read_state)
-                testimony = None if self.me.has_records else await self.local.testify()
+                testimony = None if self._has_records else await self.local.testify()
                 await self.peers.announce(replace(me := self.me, testimony=testimony))
                 shown = status.HostStatus(me, self.peers.pid, self._guests if me.has_records else ())
                 if me.problem and (published[0] is None or me.problem != published[0].host.problem) and not me.is_away:
@@ -198,7 +206,7 @@ class Service:
         write is harmless, because the earlier sighting stays true."""
         while True:
             await asyncio.sleep(SIGHTING_S)
-            if self.recorder.sighting.images and self.me.has_records:
+            if self.recorder.sighting.images and self._has_records:
                 with suppress(OSError):
                     await self.store.write_sighting(self._members.me, self.recorder.sighting)
 
