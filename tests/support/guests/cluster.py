@@ -15,6 +15,7 @@ from corral.guests.ledger import Promise
 from corral.guests.records import Records, Sighting
 
 OPTIONS = ("rw", "lost=kill", "grace=50")
+LOOK_S = 0.5
 
 
 def datastore_of(path):
@@ -73,11 +74,17 @@ class Cluster:
         return self._host.mounts()
 
     async def mount_changes(self):
-        last = None
+        """corrald looks at the mounts each LOOK_S, and so can miss a brief state. The looks before a change are
+        skipped."""
+        last, clock = None, self._process.loop.time
+        changed = self._host.mount_changed = asyncio.Event()
         while True:
+            changed.clear()
             if last != self._host.mounts():
                 yield (last := await self.mounts())
-            await asyncio.sleep(0.5)
+            looked_at = clock()
+            await changed.wait()
+            await asyncio.sleep(LOOK_S - (clock() - looked_at) % LOOK_S)
 
     async def members(self):
         await self._answer()

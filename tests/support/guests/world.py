@@ -35,11 +35,24 @@ MEMORY = 8 << 30
 PROOFS = {"keys": ("keyed",), "power": ("powered",), "both": ("powered", "keyed")}
 
 
+class MountState:
+    """An attribute of a host whose assignment sets the event `mount_changed`."""
+
+    def __set_name__(self, owner, name):
+        self._name = name
+
+    def __set__(self, host, state):
+        vars(host)[self._name] = state
+        host.mount_changed.set()
+
+
 class Host:
     """`restarts_until` is set during a planned restart of corrald, in which the other nodes keep its locks."""
 
+    mount, isos = MountState(), MountState()
+
     def __init__(self, world, node):
-        self.world, self.node = world, node
+        self.world, self.node, self.mount_changed = world, node, asyncio.Event()
         self.is_on = self.has_corrald = self.has_key = False
         self.has_network = self.has_lun = self.has_space = self.kills = self.has_secret = self.has_watchdog = True
         self.takes_snapshots, self.watchdog, self.armed = True, "", ""
@@ -48,7 +61,7 @@ class Host:
         self.libvirt = self.service = self.service_process = self.keeper = self.keeper_process = self.port = None
         self.viewer = self.status = self.promise = self.resets_at = self.restarts_until = self.lun_lost_at = None
         self.lease = self.contact = -1e6
-        self.mount, self.members = "waiting", None
+        self.mount, self.members, self._view = "waiting", None, None
 
     def boot(self):
         if self.is_on:
@@ -128,8 +141,11 @@ class Host:
         world = self.world
         is_member = self.has_corrald and world.members.get(self.node) == self.incarnation and self.node in world.quorum
         seen = world.members if is_member else {self.node: self.incarnation}
-        nodes = tuple(corral.NodeInfo(node, f"h{node}", "h:1", "up", seen.get(node), 1) for node in world.hosts)
         is_active = is_member and not world.victims
+        if self._view == (view := (dict(seen), world.epoch, is_member, is_active)):
+            return
+        self._view = view
+        nodes = tuple(corral.NodeInfo(node, f"h{node}", "h:1", "up", seen.get(node), 1) for node in world.hosts)
         members = corral.Members(self.node, world.epoch * is_member, nodes, is_member, is_active, None, None, None)
         if members != self.members:
             self.members = members
@@ -226,6 +242,7 @@ class World:
         self.starts, self.resets, self.active_at = [], [], 0
         self.slow_images, self.never_converge = {}, set()
         self.foreign_overlays, self.sightings = {}, {}
+        self._ports = None
 
     @property
     def now(self):
@@ -367,6 +384,9 @@ class World:
     def _connect_ports(self):
         ports = [host.port for host in self.hosts.values() if host.port is not None]
         linked = [port for port in ports if port.host.has_network]
+        if self._ports == (ports, linked):
+            return
+        self._ports = ports, linked
         for port in ports:
             wanted = {other.me: other for other in linked if other is not port and port in linked}
             for peer in sorted(port.sessions.keys() - wanted.keys()):
