@@ -81,6 +81,7 @@ class Admission:
             service.local.note_start(given.uuid, given.name, service.runner(now))
             await service.local.wait_guarded()
         await service.change(given.uuid, admitted)
+        service.hypervisor.forget_last_run(given.name)
 
     async def _fault_of_files(self, guest: Guest, given: Definition, start: Start) -> str:
         """Returns a sentence about a file of the guest that may be outdated or is not on a datastore, or ""

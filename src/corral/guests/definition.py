@@ -211,6 +211,12 @@ def digest(content: str | bytes) -> str:
     return hashlib.sha256(content.encode() if isinstance(content, str) else content).hexdigest()[:16]
 
 
+def image_digests(definition: Definition) -> frozenset[str]:
+    """Returns a digest of each path to which a guest writes. An obstacle gets a digest too, because it may be the only
+    sign of a disk that is no file."""
+    return frozenset(map(digest, filter(None, (*definition.disks.values(), *definition.mirrors, definition.obstacle))))
+
+
 def is_recorded(content: str | bytes, definition: Definition) -> bool:
     """Returns whether a record has or had this XML, or these packed snapshots. The persistent definition of its home
     counts too."""

@@ -5,7 +5,7 @@ import site
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from functools import cache
 from pathlib import Path
@@ -74,20 +74,6 @@ def _stamp(*paths: Path) -> tuple[tuple[Path, int, int], ...]:
     return tuple(found)
 
 
-def _last(name: str) -> Definition | None:
-    with suppress(OSError, ClusterError):  # The file is empty until QEMU has ended.
-        return definition.parse((LAST_XML / f"{name}.xml").read_text("utf-8", "replace"))
-    return None
-
-
-def _remove_last(present: Iterable[str]) -> None:
-    """Removes the last XML of the guests that libvirt no longer has. An empty file may belong to a new guest."""
-    with suppress(OSError):
-        for name in {*os.listdir(LAST_XML)}.difference(f"{each}.xml" for each in present):
-            if (LAST_XML / name).stat().st_size:
-                (LAST_XML / name).unlink()
-
-
 @final
 class Hypervisor:
     """A connection to libvirt. `changed(uuid, end)` is called in another thread when a guest has ended, and with an
@@ -137,6 +123,27 @@ class Hypervisor:
         """Returns whether a guest has a stored definition. This also works while libvirt waits for its hook."""
         return (QEMU_CONFIG / f"{name}.xml").exists()
 
+    @staticmethod
+    def last_run(name: str) -> Definition | None:
+        """Returns the running definition with which a guest's QEMU has ended, if the hook has kept it. This needs no
+        answer from libvirt, and also works for a transient guest that libvirt has forgotten."""
+        with suppress(OSError, ClusterError):  # The file is empty until QEMU has ended.
+            return definition.parse((LAST_XML / f"{name}.xml").read_text("utf-8", "replace"))
+        return None
+
+    @staticmethod
+    def forget_last_run(name: str) -> None:
+        """Removes the kept XML before a new start, because a security module may forbid the hook to replace it."""
+        (LAST_XML / f"{name}.xml").unlink(missing_ok=True)
+
+    @staticmethod
+    def prune_last_runs(kept: Collection[str]) -> None:
+        """Removes the kept XML of each ended guest whose name is not in `kept`."""
+        with suppress(OSError):
+            for file in os.listdir(LAST_XML):
+                if file.removesuffix(".xml") not in kept and (LAST_XML / file).stat().st_size:
+                    (LAST_XML / file).unlink()
+
     @contextmanager
     def _connected(self) -> Iterator[Any]:
         if self._connection is None:
@@ -183,7 +190,6 @@ class Hypervisor:
         self._memory = memory
         self._definitions = {uuid: each for uuid, each in self._definitions.items() if uuid in found}
         self._signalled.intersection_update(found)
-        _remove_last(each.name for each in found.values())
         return found
 
     def _has_io_error(self, state: int, reason: int) -> bool:
@@ -210,7 +216,7 @@ class Hypervisor:
         for uuid, name in names.items():
             files = (directory / f"{name}.xml" for directory in (QEMU_STATE, QEMU_CONFIG, QEMU_CONFIG / "autostart"))
             data = (QEMU_DATA / each for each in (f"save/{name}.save", f"snapshot/{name}", f"checkpoint/{name}"))
-            stamp = _stamp(*files, *data, LAST_XML / f"{name}.xml")
+            stamp = _stamp(*files, *data)
             if uuid not in self._definitions or self._definitions[uuid][0] != stamp:
                 self._definitions.pop(uuid, None)
                 with suppress(ClusterError), self._connected() as connection:
@@ -246,7 +252,7 @@ class Hypervisor:
             {each.getName(): each.getXMLDesc(libvirt.VIR_DOMAIN_CHECKPOINT_XML_SECURE) for each in checkpoints},
             next((each.getName() for each in snapshots if each.isCurrent()), ""),
         )
-        return Copy(live, stored, definition.pack(found), backups, None if live else _last(domain.name()))
+        return Copy(live, stored, definition.pack(found), backups)
 
     # -- the checks
 

@@ -10,11 +10,11 @@ from typing import Final, NamedTuple, final
 from msgspec.structs import replace
 
 import corral
-from corral.guests.definition import digest
+from corral.guests.definition import image_digests
 from corral.guests.hypervisor import Hypervisor
 from corral.guests.ledger import Entry, Ledger
 from corral.guests.qemu import Qemus
-from corral.guests.records import PAUSED, Domain, End, Finding, Records, Runner, Testimony, needs_watchdog
+from corral.guests.records import PAUSED, Copy, Domain, End, Finding, Records, Runner, Testimony, needs_watchdog
 
 LIBVIRT_S: Final = 15  # libvirt counts as hanging after this time.
 GRACE_SHARE: Final = 5 / 6  # A planned restart may take this share of the time after which the keeper halts guests.
@@ -171,14 +171,15 @@ class LocalHost:
         """Returns the report from which the other hosts write the records for this one. It has the images of each
         guest, so that none restarts from a former image (GUEST-4). After a reboot, only the stored ones are known."""
         testimony, domains = await self.observe()
-        boots = {uuid: entry.boot for uuid, entry in self.entries.items() if uuid in domains}
-        images = {}
-        with suppress(corral.ClusterError, TimeoutError):
-            async with asyncio.timeout(LIBVIRT_S):
-                copies = await self._hypervisor.copies({uuid: domains[uuid].name for uuid in boots}) if boots else {}
-            for uuid, copy in copies.items():
-                if used := copy.live or (copy.last if boots[uuid] == self._machine.boot else copy.stored):
-                    images[uuid] = frozenset(map(digest, (*used.disks.values(), *used.mirrors)))
+        entries, copies, images = dict(self.entries), dict[str, Copy](), {}
+        if names := {uuid: domains[uuid].name for uuid in entries if uuid in domains}:
+            with suppress(corral.ClusterError, TimeoutError):
+                async with asyncio.timeout(LIBVIRT_S):
+                    copies = await self._hypervisor.copies(names)
+        for uuid, entry in entries.items():
+            live, stored, *_ = copies.get(uuid, Copy(None, None))
+            if used := live or (self._hypervisor.last_run(entry.name) if entry.boot == self._machine.boot else stored):
+                images[uuid] = image_digests(used)
         return testimony and replace(testimony, images=images)
 
     def _testimony(self, began: float, domains: dict[str, Domain], earlier: dict[str, Entry]) -> Testimony:

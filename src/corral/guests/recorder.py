@@ -72,11 +72,29 @@ class Recorder:
         self.suspicious.intersection_update(own)
         for uuid in self._examinations.keys() - own.keys():
             self._examinations.pop(uuid)[1].cancel()
-        self._errors, found = {}, dict[str, Definition]()
+        self._errors, own = {}, {uuid: _with_stop(guest, me, seen) for uuid, guest in own.items()}
+        found = {uuid: new for uuid, guest in own.items() if (new := self._moved_before_end(guest, me, seen))}
+        own = {uuid: guest for uuid, guest in own.items() if uuid not in found}
         with suppress(corral.ClusterError, OSError):
             async with asyncio.timeout(LIMIT_S):
                 await self._collect(found, me, own, records, seen, at)
         return found
+
+    def _moved_before_end(self, guest: Guest, me: int, seen: Observation) -> Definition | None:
+        """Returns the definition to record if a guest's QEMU has just ended with other images than the recorded ones
+        (GUEST-4). This does not wait for libvirt, because the same step records the end and so allows a restart. After
+        a stop on purpose, libvirt's persistent definition is valid instead, if there is one."""
+        old, own, domain = guest.definition, guest.runner_on(me), seen.domains.get(guest.uuid)
+        has_just_run = (own and own.is_up) or old.obstacle == rules.UNRECORDED
+        if not has_just_run or (domain and not (domain.end and old.was_running)):
+            return None
+        last = self._hypervisor.last_run(guest.name)
+        if last is None or (moved := definitions.with_disks_of(last, old)).disks == old.disks:
+            return None
+        # If the persistent definition still has its former disks, the next step replaces it.
+        former = old.disks if old.stored_disks in (None, moved.disks) else old.stored_disks
+        new = definitions.to_record(old, Copy(moved, None))
+        return new and _unexamined(guest, me, replace(new, stored_disks=former))
 
     async def _collect(
         self,
@@ -94,11 +112,6 @@ class Recorder:
         copies = {uuid: it for uuid, it in copies.items() if seen.domains[uuid].is_up == (it.live is not None)}
         running = (each.live for each in copies.values() if each.live)
         self.sighting = Sighting(at, frozenset(path for each in running for path in each.disks.values()))
-        own = {uuid: _with_stop(guest, me, seen) for uuid, guest in own.items()}
-        for uuid in [*copies]:
-            if moved := _moved_before_failure(own[uuid], me, copies[uuid]):
-                found[uuid] = moved
-                del copies[uuid]
         coming = {uuid: new for uuid, it in copies.items() if (new := _coming(own[uuid], me, it))}
         found |= {uuid: new for uuid, it in coming.items() if (new := _unexamined(own[uuid], me, it))}
         unchanged = []
@@ -223,6 +236,8 @@ class Recorder:
                     if await self._store.get(uuid) == guest and uuid not in self.busy and uuid not in starting:
                         with self._reporting(guest, CANNOT_START, "its outdated definition cannot be removed"):
                             await self._remove(guest, domain.name)
+        names = {each.name for each in records.guests.values()}
+        self._hypervisor.prune_last_runs(names.union(each.name for each in seen.domains.values()))
         kept = (
             (records.guests[uuid].name if uuid in records.guests else uuid, path) for uuid, path in self._ledger.edits()
         )
@@ -264,17 +279,6 @@ def _with_stop(guest: Guest, me: int, seen: Observation) -> Guest:
     """Applies a stop on purpose to the definition in a record that does not have this stop yet."""
     is_stopped = guest.runner_on(me) and seen.testimony and seen.testimony.ends.get(guest.uuid) is End.STOPPED
     return replace(guest, definition=rules.after_stop(guest.definition)) if is_stopped else guest
-
-
-def _moved_before_failure(guest: Guest, me: int, copy: Copy) -> Definition | None:
-    """Returns the definition to record for a failed guest whose QEMU has ended with other images than the recorded
-    ones, and otherwise None (GUEST-4). After a failed start, `copy.last` may be from an earlier run, and is ignored."""
-    old, own = guest.definition, guest.runner_on(me)
-    has_just_failed = old.was_running and ((own and own.is_up) or old.obstacle == rules.UNRECORDED)
-    if not has_just_failed or copy.last is None or not definitions.replaces_disk(copy.last, old):
-        return None
-    new = definitions.to_record(old, copy._replace(live=definitions.with_disks_of(copy.last, old)))
-    return new and _unexamined(guest, me, new)
 
 
 def _is_recorded_as_seen(guest: Guest, me: int, copy: Copy) -> bool:

@@ -81,13 +81,12 @@ class Definition(msgspec.Struct, frozen=True):
 class Copy(NamedTuple):
     """A guest as the libvirt of one host reports it. `live` is the running definition, or None for an inactive guest.
     `stored` is the persistent definition, or None for a transient guest. `backups` has the files to which a running
-    backup writes. `last` is the running definition with which an inactive guest has ended, if that is known."""
+    backup writes."""
 
     live: Definition | None
     stored: Definition | None
     snapshots: bytes = b""
     backups: tuple[str, ...] = ()
-    last: Definition | None = None
 
 
 class Runner(msgspec.Struct, frozen=True):
@@ -199,7 +198,7 @@ class Domain(NamedTuple):
 
 class Testimony(msgspec.Struct, frozen=True):
     """The report of a host about its guests, by UUID. The host has asked its libvirt no earlier than `at`. `images` has
-    the digests of the paths to which each guest writes, or has written last."""
+    the result of `definition.image_digests` for the present or the last run of each guest."""
 
     at: float
     active: frozenset[str]

@@ -14,7 +14,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from corral import ClusterError
-from corral.guests.definition import digest, replaces_disk
+from corral.guests.definition import digest, image_digests, replaces_disk
 from corral.guests.records import Definition, End, Guest, Host, Runner, Wanted
 
 Label = Callable[[int], str]  # It returns the name of a node.
@@ -125,10 +125,11 @@ def with_reported_images(guest: Guest, runner: Runner, host: Host) -> Guest:
     """Returns the record with an obstacle to a restart if the home of the guest reports an image that the record lacks
     (GUEST-4). The home removes that obstacle when it can write the records again."""
     known, testimony = guest.definition, host.testimony
-    if testimony is None or known.obstacle or guest.home != host.node or not runner.is_up:
+    if testimony is None or guest.home != host.node or not runner.is_up:
         return guest
     stored = known.stored_disks if known.stored_disks and runner.boot != host.boot else {}
-    recorded = {*map(digest, (*known.disks.values(), *stored.values()))}
+    # The target of a recorded block job counts as new, because the guest may have switched to it.
+    recorded = image_digests(replace(known, mirrors=())).union(map(digest, stored.values()))
     is_known = recorded.issuperset(testimony.images.get(guest.uuid, ()))
     return guest if is_known else replace(guest, definition=replace(known, obstacle=UNRECORDED))
 

@@ -346,7 +346,7 @@ async def a_crash_after_an_unrecorded_snapshot_or_merge_needs_no_operator(world)
         with faults.service_stopped(world, host):
             await asyncio.sleep(5)
             await virsh(host, "switch_image", "g", image)
-            host.libvirt.domains["g"].last = None  # QEMU has started before the hook was installed.
+            host.libvirt.last.clear()  # QEMU has started before the hook was installed.
             host.libvirt.crash(host.libvirt.domains["g"])
         await runs_within(world, "g", 30)
         await asyncio.sleep(5)
@@ -479,6 +479,66 @@ async def a_host_without_the_records_reports_a_move(world):
     assert all("could not record" in world.shown()[name].why for name in ("crashes", "dies"))
 
 
+async def a_move_outlasts_a_crash_while_libvirt_is_slow(world):
+    """libvirt reports the end of the guest, but not its definitions."""
+    host = world.hosts[1]
+    await world.add_guest("g", 1)
+    with patch.object(host.libvirt, "copies", lambda _: asyncio.sleep(20, {})):
+        await copy_and_define_again(host, "g")
+        host.libvirt.crash(host.libvirt.domains["g"])
+        await asyncio.sleep(60)
+    await runs_within(world, "g", 60)
+
+
+async def a_move_outlasts_the_crash_of_an_undefined_guest(world):
+    """By default, `virsh blockcopy` needs a transient guest, and libvirt forgets such a guest when it ends."""
+    host = world.hosts[1]
+    for name, fault in (("hangs", faults.service_hangs), ("blind", records_lost)):
+        await world.add_guest(name, 1)
+        with fault(world, host):
+            await asyncio.sleep(5)
+            await virsh(host, "undefine", name, host.libvirt.domains[name].copy())
+            await virsh(host, "switch_image", name, f"/data/new/{name}")
+            host.libvirt.crash(host.libvirt.domains[name])
+            await asyncio.sleep(10)
+        await runs_within(world, name, 60)
+
+
+async def a_host_without_the_records_reports_the_end_of_a_copy(world):
+    host = world.hosts[1]
+    await world.add_guest("g", 1)
+    await virsh(host, "begin_copy", "g", "/data/new/g")
+    await asyncio.sleep(5)
+    with records_lost(world, host):
+        await copy_and_define_again(host, "g")
+        host.libvirt.crash(host.libvirt.domains["g"])
+        await asyncio.sleep(10)
+    await runs_within(world, "g", 60)
+
+
+async def a_host_without_the_records_reports_a_move_to_a_device(world):
+    host = world.hosts[1]
+    await world.add_guest("g", 1)
+    with records_lost(world, host):
+        await virsh(host, "switch_image", "g", "/dev/volume")
+        domain = host.libvirt.domains["g"]
+        domain.live = domain.live.replace("'file'><source file=", "'block'><source dev=")
+        await asyncio.sleep(10)
+        host.power_off()
+    await asyncio.sleep(150)
+    assert "could not record" in world.shown()["g"].why
+
+
+async def a_hook_that_may_no_longer_write_starts_no_old_image(world):
+    await world.add_guest("g", 1)
+    world.hosts[1].libvirt.hook_may_write = False
+    for image in ("/data/first/g", "/data/second/g"):
+        await virsh(world.hosts[1], "switch_image", "g", image)
+        await asyncio.sleep(5)
+        with faults.qemu_crashes(world, world.hosts[1]):
+            await runs_within(world, "g", 60)
+
+
 async def a_failed_start_does_not_return_to_the_disks_of_an_earlier_run(world):
     await world.add_guest("g", 1)
     await world.hosts[1].request("migrate", "g", node=2)
@@ -488,8 +548,8 @@ async def a_failed_start_does_not_return_to_the_disks_of_an_earlier_run(world):
 
     async def admit_and_fail(*arguments):
         del libvirt._hook
-        libvirt.domains["g"].last = libvirt.domains["g"].stored.replace("/new/", "/")
         await libvirt._hook(*arguments)
+        libvirt.last["g"] = libvirt.domains["g"].stored.replace("/new/", "/")  # Its removal has failed.
         raise ClusterError("its network is missing")
 
     libvirt._hook = admit_and_fail
@@ -508,6 +568,11 @@ async def a_foreign_overlay_of_an_idle_disk_blocks_no_restart(world):
 
 
 STORIES = (
+    a_move_outlasts_a_crash_while_libvirt_is_slow,
+    a_move_outlasts_the_crash_of_an_undefined_guest,
+    a_host_without_the_records_reports_the_end_of_a_copy,
+    a_host_without_the_records_reports_a_move_to_a_device,
+    a_hook_that_may_no_longer_write_starts_no_old_image,
     a_move_that_was_never_seen_outlasts_its_former_definition,
     a_host_without_the_records_reports_a_move,
     a_failed_start_does_not_return_to_the_disks_of_an_earlier_run,

@@ -32,12 +32,11 @@ def xml_of(uuid, image, mebibytes, devices=""):
 class Machine:
     """A guest in one libvirt. `qemu` is None, "paused" for a migration, or "running". `lock` is the count of the
     failures of the mount when it opened its image. `cd_lock` is that of the second datastore. `run` changes with each
-    end. `last` is the file in which the hook keeps the XML of an ended QEMU."""
+    end."""
 
     name: str
     stored: str | None = None
     live: str | None = None
-    last: str | None = None
     qemu: str | None = None
     end: End = End.UNKNOWN
     lock: int = -1
@@ -54,8 +53,7 @@ class Machine:
 
     def copy(self):
         packed = definition.pack(Snapshots(self.snapshots, self.checkpoints))
-        last = parse(self.last) if self.last and not self.live else None
-        return Copy(self.live and parse(self.live), self.stored and parse(self.stored), packed, self.backups, last)
+        return Copy(self.live and parse(self.live), self.stored and parse(self.stored), packed, self.backups)
 
 
 class Libvirt:
@@ -64,7 +62,8 @@ class Libvirt:
         self.domains = stored
         self.process = Process(self.world, host, "libvirt")
         self.changes = 0
-        self.listener = None
+        self.last = {}  # The hook keeps the XML of each ended QEMU in these files.
+        self.listener, self.hook_may_write = None, True
 
     def stored(self):
         kept = ((uuid, each) for uuid, each in self.domains.items() if each.stored)
@@ -86,7 +85,8 @@ class Libvirt:
             self.listener(uuid, end)
 
     def _end(self, domain, end):
-        domain.last = domain.live if domain.last == "" else domain.last
+        if self.last.get(domain.name) == "":
+            self.last[domain.name] = domain.live
         domain.live, domain.qemu, domain.end, domain.run, domain.has_job = None, None, end, domain.run + 1, False
         domain.is_halted, domain.continued_at, domain.has_io_error, domain.backups = False, None, False, ()
         if domain.stored is None:
@@ -121,7 +121,8 @@ class Libvirt:
         domain.live, run = xml, domain.run
         try:
             await self._hook("prepare", xml)
-            domain.last = ""
+            if self.hook_may_write:
+                self.last[domain.name] = ""
             await asyncio.sleep(self.world.rng.choice((0.05, 0.3)) + self.world.slow_images.get(domain.name, 0))
             await self.host.wait_usable()
             if domain.run != run or not self.world.can_open(self.host, domain, is_incoming=state == "paused"):
@@ -326,6 +327,16 @@ class Hypervisor:
 
     async def check_hook(self):
         pass
+
+    def last_run(self, name):
+        return parse(xml) if (xml := self._host.libvirt.last.get(name)) else None
+
+    def forget_last_run(self, name):
+        self._host.libvirt.last.pop(name, None)
+
+    def prune_last_runs(self, kept):
+        libvirt = self._host.libvirt
+        libvirt.last = {name: xml for name, xml in libvirt.last.items() if name in kept or not xml}
 
     def is_defined(self, name):
         return name in self._host.libvirt.domains and self._host.libvirt.domains[name].stored is not None

@@ -198,11 +198,11 @@ PLANTS = (
         chores.a_host_dies_just_after_a_copy_or_a_snapshot_into_another_directory,
     ),
     Plant(
-        "the_last_disks_are_ignored", "GUEST-4", recorder, "_moved_before_failure", "copy.last is None", "True",
+        "the_last_disks_are_ignored", "GUEST-4", Recorder, "_moved_before_end", "last is None", "True",
         chores.a_move_that_was_never_seen_outlasts_its_former_definition,
     ),
     Plant(
-        "the_disks_of_an_earlier_run_count", "GUEST-4", recorder, "_moved_before_failure", "own.is_up", "True",
+        "the_disks_of_an_earlier_run_count", "GUEST-4", Recorder, "_moved_before_end", "own.is_up", "True",
         chores.a_failed_start_does_not_return_to_the_disks_of_an_earlier_run,
     ),
     Plant(

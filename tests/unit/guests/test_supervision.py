@@ -6,6 +6,7 @@ import sys
 from types import SimpleNamespace
 
 from corral.guests import hypervisor, main
+from corral.guests.hypervisor import Hypervisor
 from corral.guests.ledger import Promise
 from tests.unit.guests.domains import xml_with
 
@@ -31,7 +32,7 @@ def test_a_slow_start_is_awaited_and_a_later_silence_is_not(tmp_path, monkeypatc
 def test_the_hook_keeps_the_xml_with_which_qemu_has_ended(tmp_path, monkeypatch):
     def kept_after(operation, mark):
         subprocess.run([main.HOOK, name, operation], input=xml_with(name=mark), text=True, check=True)
-        return (found := hypervisor._last(name)) and found.name
+        return (found := Hypervisor.last_run(name)) and found.name
 
     name, last = "it's $(a) *", tmp_path / "last xml"
     last.mkdir()
@@ -43,10 +44,13 @@ def test_the_hook_keeps_the_xml_with_which_qemu_has_ended(tmp_path, monkeypatch)
     assert kept_after("stopped", "refused") is None
     for run in ("first", "second"):
         assert kept_after("start", "begun") is None
-        hypervisor._remove_last([])
+        Hypervisor.prune_last_runs([])
         assert kept_after("stopped", run) == run
-        hypervisor._remove_last([name])
+        Hypervisor.prune_last_runs([name])
         assert kept_after("stopped", "refused") == run
-    hypervisor._remove_last([])
+    Hypervisor.forget_last_run(name)
+    assert kept_after("stopped", "refused") is None
+    (last / "removed.xml").write_text(xml_with())
+    Hypervisor.prune_last_runs([])
     last.rmdir()
     assert kept_after("start", "without the directory") is None
