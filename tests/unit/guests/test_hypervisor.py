@@ -59,6 +59,18 @@ def test_a_network_is_found_after_a_restart_of_virtnetworkd(libvirt, host):
     fresh.close.assert_called_once()
 
 
+def test_each_thing_that_a_host_lacks_is_named(libvirt, host):
+    devices = "<interface><source bridge='absent0'/><filterref filter='clean'/></interface><secret uuid='key'/>"
+    cpu = "<cpu mode='custom'><model>EPYC</model></cpu>"
+    guest = definition.parse(xml_with(devices).replace("<devices>", f"{cpu}<devices>"))
+    connection = libvirt.open()
+    connection.listNWFilters = connection.listAllSecrets = list
+    missing = [f"its {each} is missing" for each in ("network absent0", "filter clean", "secret key")]
+    for call, error in ((connection.compareHypervisorCPU, "no svm"), (connection.getDomainCapabilities, "no q35")):
+        call.side_effect = LibvirtError(error)
+        assert asyncio.run(host.lacks([guest])) == {UUID: ([*missing, f"libvirt reports: {error}"], "")}
+
+
 def test_a_guest_that_was_read_during_its_start_is_read_again_after_its_end(host, monkeypatch, tmp_path):
     """It has no status file at either time."""
     guest = definition.parse(xml_with())
