@@ -48,10 +48,21 @@ def is_below(path: str, directory: str) -> bool:
     return f"{path}/".startswith(f"{directory}/")
 
 
+def _test_result(address: str) -> str:
+    """Returns TEST_REFUSAL if this process may connect to the service, and otherwise a sentence with the error."""
+    try:
+        with socket.socket(socket.AF_UNIX) as service:
+            service.settimeout(ANSWER_S)
+            service.connect(address)
+    except OSError as error:
+        return f"the hook of libvirt cannot connect to {address}: {error}; look for a denial by SELinux or AppArmor"
+    return TEST_REFUSAL
+
+
 def refusal(address: str, operation: str, xml: str) -> str:
     """Returns the reason why libvirt must not start or receive the guest in `xml`, or ""."""
     if f"<name>{TEST_NAME}</name>" in xml:
-        return TEST_REFUSAL
+        return _test_result(address)
     mounts = corral_mounts()
     paths = [os.path.realpath(unescape(path)) for path in re.findall(r"""(?<=['>])/[^'<]*""", xml)]
     if not any(is_below(path, mount) for path in paths for mount in mounts):

@@ -197,7 +197,8 @@ class Hypervisor:
 
     @_to_look
     def check_hook(self) -> None:
-        """Raises ClusterError unless libvirt runs the hook. libvirt looks for hooks only when it starts or reloads."""
+        """Raises ClusterError unless libvirt runs the hook, and the hook can connect to the service. libvirt looks for
+        hooks only when it starts or reloads."""
         if not self._has_hook:
             with self._connected() as connection:
                 try:

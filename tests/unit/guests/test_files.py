@@ -289,6 +289,16 @@ def test_without_its_service_the_hook_refuses_only_protected_guests(tmp_path, mo
         assert "does not answer" in hook.refusal(address, "prepare", xml)
 
 
+def test_a_hook_that_cannot_reach_its_service_fails_its_test(tmp_path):
+    """Otherwise health would not report a host on which a security module denies the socket to the hook."""
+    address, xml = str(tmp_path / "hook"), xml_with(name=hook.TEST_NAME)
+    assert "cannot connect" in hook.refusal(address, "prepare", xml)
+    with socket.socket(socket.AF_UNIX) as service:
+        service.bind(address)
+        service.listen()
+        assert hook.refusal(address, "prepare", xml) == hook.TEST_REFUSAL
+
+
 def test_without_its_datastore_the_hook_refuses_the_guests_that_had_a_record(tmp_path, monkeypatch):
     monkeypatch.setattr(hook, "corral_mounts", lambda: {str(tmp_path): "0:50"})
     monkeypatch.setattr(hook, "STATE", str(tmp_path))
