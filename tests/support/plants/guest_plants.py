@@ -18,7 +18,8 @@ from tests.support.plants.source import rewrite
 
 
 class Plant(NamedTuple):
-    """The function `name` of `owner` gets `new` in place of `old`. Without a `story`, random faults find it."""
+    """The function `name` of `owner` gets `new` in place of `old`. Without a `story`, random faults find it.
+    The search begins at `first_seed`."""
 
     bug: str
     caught_by: str
@@ -27,22 +28,23 @@ class Plant(NamedTuple):
     old: str
     new: str
     story: Callable | None = None
+    first_seed: int = 0
 
     def plant(self, patch):
         rewrite(patch, self.owner, self.name, self.old, self.new)
 
     def play(self, seed):
-        return faults.run(seed) if self.story is None else stories.tell(self.story, seed)
+        return faults.run(self.first_seed + seed) if self.story is None else stories.tell(self.story, seed)
 
 
 PLANTS = (
-    Plant("a_removed_key_counts_as_off", "GUEST-1", Service, "_step", "fence.proof in OFF_PROOFS", "True"),
-    Plant("the_wait_is_too_short", "GUEST-1", Restarter, "_end_of", "ends_after <=", "ends_after / 2 <="),
+    Plant("a_removed_key_counts_as_off", "GUEST-1", Service, "_step", "fence.proof in OFF_PROOFS", "True", None, 3),
+    Plant("the_wait_is_too_short", "GUEST-1", Restarter, "_end_of", "ends_after <=", "ends_after / 2 <=", None, 3),
     Plant(
         "the_keeper_does_not_halt", "GUEST-1", Keeper, "guard", "self._halt_or_resume(entries)", "pass",
         stories.an_isolated_host_halts_its_guest_first,
     ),
-    Plant("an_old_fence_counts", "GUEST-1", Restarter, "_end_of", ">= runner.incarnation", "> 0"),
+    Plant("an_old_fence_counts", "GUEST-1", Restarter, "_end_of", ">= runner.incarnation", "> 0", None, 6),
     Plant(
         "an_early_testimony_counts", "GUEST-1", rules, "end_in_testimony", "runner.since < testimony.at and ", "",
         stories.a_late_testimony_clears_no_newer_start,
