@@ -2,11 +2,21 @@
 
 This is an application of corral. It imports only the module `corral`, and keeps its state in files on a datastore.
 
-Each protected guest has a *record* there. A *runner* is an entry of that record for a host on which QEMU may be running
-the guest. The *home* of a guest is the host on which it ran last, and its *starter* is the host that is about to start
-it. A *testimony* is the report of a host about the guests that its libvirt runs, and about how the others have ended.
-A *halted* guest has a QEMU that got SIGSTOP. A *copy* is a guest as the libvirt of one host has it. A
-*sighting* lists the images that were in use on one host at some time.
+Each host runs two processes. The *service* starts guests and keeps their state. The *keeper* halts the guests of a host
+that has lost the cluster. The package uses these terms:
+
+    record     the file on the datastore with the definition and the state of one protected guest
+    runner     an entry in a record for a host on which QEMU may be running the guest
+    home       the host on which a guest runs or ran last; only its libvirt has the guest's definition
+    starter    the host that is about to start a guest
+    obstacle   a sentence in a record that explains why the guest must not be restarted now
+    copy       the definitions and snapshots of a guest in the libvirt of one host
+    testimony  the report of a host about which guests run there, and how the others have ended
+    sighting   the list of the images that were in use on one host at some time
+    halted     suspended with SIGSTOP, so that the same QEMU process can continue later
+    step       one round in which a service reads the records, asks libvirt, and stores the changes
+
+GUEST-1 to GUEST-9 are invariants (docs/internals/invariants.md). These are the modules:
 
     pure         records     the record of a guest, and the announcement of a host
                  rules       the changes of one record: a start is admitted, a guest runs, a guest has ended

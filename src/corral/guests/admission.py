@@ -36,8 +36,9 @@ class Admission:
                 raise ClusterError(f"the records on {service.machine.datastore} cannot be used: {cause}") from None
 
     async def _expect(self, given: Definition) -> None:
-        """Notes that an incoming migration begins. It first waits until this host has removed its earlier definition of
-        the guest (GUEST-4)."""
+        """Notes that a guest is about to migrate to this host. It first waits until the service has removed any old
+        definition of that guest from the local libvirt, because that definition would later replace the record
+        (GUEST-4)."""
         service = self._service
         if await service.store.get(given.uuid) is None:
             return
@@ -50,8 +51,8 @@ class Admission:
         service.incoming[given.uuid] = service.machine.clock()
 
     def _kind_of_start(self, given: Definition) -> Start:
-        """Returns the cause of a guest's start. An announced migration counts only if the guest is not defined here,
-        because libvirt also announces a migration with --offline, which only defines the guest."""
+        """Returns why libvirt starts a guest. A recent hook call "migrate" indicates a migration only if the guest is
+        not defined here, because `virsh migrate --offline` causes that call too, and only defines the guest."""
         service = self._service
         announced = service.incoming.pop(given.uuid, None)
         is_announced = announced is not None and service.machine.clock() < announced + MARK_S

@@ -51,7 +51,8 @@ class Scene(NamedTuple):
 
 
 class Judgement(NamedTuple):
-    """The result of a check. It holds until the time `until`, or until the facts in `key` change."""
+    """The cached result of a check. It is valid until the time `until`, or until the inputs of the check differ from
+    `key`."""
 
     key: object
     until: float

@@ -218,8 +218,8 @@ def image_digests(definition: Definition) -> frozenset[str]:
 
 
 def is_recorded(content: str | bytes, definition: Definition) -> bool:
-    """Returns whether a record has or had this XML, or these packed snapshots. The persistent definition of its home
-    counts too."""
+    """Returns whether an XML text or a packed set of snapshots is known to the record, and so has no unsaved edit. It
+    is known if the record has it now or had it earlier, or if its digest is `stored_digest`."""
     digests = (*definition.recorded, definition.stored_digest)
     return content in (definition.xml, definition.snapshots) or digest(content) in digests
 
@@ -284,14 +284,14 @@ def for_restart(live: Definition, stored: Definition) -> Definition:
 
 
 def replaces_disk(new: Definition, old: Definition) -> bool:
-    """Returns whether `new` lacks an image of `old`, and has another one instead."""
+    """Returns whether `new` has dropped an image of `old` and added another, as after a snapshot or a block copy."""
     images, former = {*new.disks.values()}, {*old.disks.values()}
     return bool(images - former and former - images)
 
 
 def with_disks_of(last: Definition, known: Definition) -> Definition:
-    """Returns `known` with each disk that `last` has moved to another image. `last` itself cannot be recorded, because
-    libvirt removes the passwords from the XML for a hook."""
+    """Returns the definition `known`, with each disk replaced that has another image in `last`. `last` is the XML that
+    the hook has kept. It cannot be recorded as a whole, because libvirt removes the passwords from it."""
     root = _root(known.xml)
     disks = {_attribute(each, "target", "dev"): each for each in _root(last.xml).iterfind("devices/disk")}
     for disk in root.findall("devices/disk"):

@@ -75,8 +75,8 @@ class Restarter:
         self._earlier: dict[tuple[object, ...], float] = {}
 
     def saw(self, members: Mapping[int, int], *, is_quorate: bool) -> None:
-        """Notes a new view, with the incarnation of each member. The loss of the quorum resets all absences, because an
-        absent host may then belong to a quorate view elsewhere."""
+        """Notes a new membership view. `members` has the incarnation of each member. Without a quorum, the timers of
+        all absent hosts are reset, because those hosts may form a working cluster elsewhere."""
         self._members = dict(members)
         self._absent = {node: since for node, since in self._absent.items() if is_quorate and node not in members}
 
@@ -178,7 +178,8 @@ class Restarter:
     def _place(
         self, facts: Facts, hosts: Mapping[int, Host], placement: Placement, guests: Mapping[str, Guest]
     ) -> tuple[list[Guest], dict[str, str], bool]:
-        """Returns the guests that this host starts now, the causes of waits, and whether any start is pending."""
+        """Chooses hosts for the guests that should run and do not. Returns the new records of those that this host
+        starts now, the reason why each waiting guest waits, and whether any start is pending."""
         due = [guest for guest in guests.values() if guest.wanted is Wanted.ON]
         due = [guest for guest in due if not any(self._is_running(hosts, each) for each in guest.runners)]
         starts: list[Guest] = []

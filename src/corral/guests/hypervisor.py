@@ -302,7 +302,8 @@ class Hypervisor:
 
     @_to_check
     def migration_obstacles(self, running: Sequence[Definition]) -> dict[str, str]:
-        """Returns for each of these live definitions the reason why a device keeps its guest on this host, or ""."""
+        """Returns for each running guest, by UUID, the reason why its CPU or one of its devices cannot migrate, or
+        ""."""
         with self._connected() as connection:
             versions = connection.getLibVersion(), connection.getVersion()
         is_new = versions[0] >= MIGRATES_VIRTIOFS
@@ -342,7 +343,8 @@ class Hypervisor:
 
     @_to_act
     def define_snapshots(self, uuid: str, packed: bytes) -> None:
-        """Gives a guest those snapshots and checkpoints that this libvirt lacks. Their data is in its images."""
+        """Defines those snapshots and checkpoints in `packed` that this libvirt does not list for the guest. Only their
+        metadata is created, because their data is in the images already."""
         libvirt, wanted = self._libvirt, definition.unpack(packed)
         with self._connected() as connection:
             domain = connection.lookupByUUIDString(uuid)

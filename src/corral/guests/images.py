@@ -63,7 +63,8 @@ def _datastore_of(path: str, places: Mapping[str, str]) -> str:
 
 
 def likely_datastores(definition: Definition, places: Mapping[str, str]) -> frozenset[str]:
-    """Returns the datastores that are known for a guest, or that its paths name. It does not block."""
+    """Estimates which datastores a guest uses, from its record and its paths. It accesses no file, so it cannot
+    hang."""
     named = (_datastore_of(each.path, places) for each in definitions.files(definition.xml))
     return frozenset((*definition.datastores, *named))
 
@@ -117,10 +118,11 @@ def unshared_medium(xml: str, places: Mapping[str, str]) -> str:
 
 def look_suspicious(recorded: Iterable[Definition], in_use: Collection[str], earlier: dict[str, set[str]]) -> set[str]:
     """Returns the UUIDs of the guests whose files should be examined again, because a file is missing or a disk has a
-    new overlay. `earlier` has the files that lay beside each disk when it last had no overlay, and is updated.
+    new overlay.
 
-    Any file may be in use on another host. So this opens each file only once, unless it has a name which libvirt would
-    give to an overlay."""
+    Opening a file may take its lock from another host. So `earlier` remembers for each disk the files in its directory
+    that were no overlays of it, and this function updates that cache. Such a file is opened again only if it has a name
+    that libvirt would give to an overlay."""
 
     @cache
     def others_in(directory: str) -> set[str]:
@@ -188,14 +190,17 @@ def overlays(definition: Definition, in_use: Collection[str]) -> Iterator[str]:
 
 
 def last_in_use(disk: str, guest: Guest, seen: Sighting) -> float:
-    """Returns the last time of day at which an image is known to have been a guest's disk. `seen` is from its home."""
+    """Returns the latest time of day at which the guest is known to have used the image `disk` without an overlay.
+    `seen` is the list of images in use that the guest's last host has stored."""
     return max(guest.recorded_at, seen.at - SWITCH_S) if disk in seen.images else guest.recorded_at
 
 
 def late_overlay(guest: Guest, seen: Sighting, mountpoint: str, in_use: Collection[str]) -> str:
-    """Searches a datastore for an overlay of a guest's disk that is newer than `last_in_use`. Returns a sentence about
-    it, or "". An older overlay is harmless, because the home has seen since then that the guest does not use it. So is
-    one whose disk was written later, because a guest writes only to the top of a chain."""
+    """Searches a datastore for an overlay that the guest may have written to after its disks were last recorded.
+    Returns a sentence about that overlay, or "".
+
+    An overlay is ignored if it has not changed since `last_in_use`. It is also ignored if the disk below it was written
+    later, because a guest writes only to the top of a backing chain."""
     known = guest.definition
     written = {path: os.path.getmtime(path) for path in known.disks.values() if os.path.exists(path)}
     created = min(written.values(), default=guest.recorded_at) - SNAPSHOT_S
@@ -210,8 +215,9 @@ def late_overlay(guest: Guest, seen: Sighting, mountpoint: str, in_use: Collecti
 
 
 def _without(paths: Iterable[str], others: Iterable[str]) -> Iterator[str]:
-    """Yields the files that are not among `others`, which may reach their directories through a link or a bind mount.
-    It looks only at directories, because a stat of an image takes its lock from the host that uses it."""
+    """Yields the `paths` that are not among `others`, even if a link or a bind mount gives their directory another
+    name. It compares only directories and names, because a stat of an image takes its lock from the host that uses
+    it."""
     places = defaultdict[str, set[str]](set)
     for directory, name in map(os.path.split, others):
         places[name].add(directory)

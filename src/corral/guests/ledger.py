@@ -66,8 +66,9 @@ class Ledger:
         self._cached: tuple[int | None, dict[str, Entry]] = None, {}
 
     def entries(self) -> dict[str, Entry]:
-        """Returns the entries by UUID. It reads the disk only after a change, because that disk may be on the SAN. If
-        the disk fails, the service cannot add an entry either, so the known ones stay."""
+        """Returns the entries by UUID. The files are read only if their directory has changed, because the root disk
+        may be on the SAN and may hang. After a read error the cached entries are returned. They are still complete,
+        because the service cannot add an entry to a failed disk."""
         with suppress(OSError):
             self._read_entries()
         return dict(self._cached[1])
@@ -118,7 +119,8 @@ class Ledger:
         _replace(self._promise, msgspec.json.encode(promise))
 
     def confirmations(self) -> dict[str, float]:
-        """Returns for each guest that was halted the time after which the service has written its record again."""
+        """Returns for each halted guest, by UUID, the time at which the service began a successful write of its record.
+        Such a write proves that no other host had taken the guest over, so the keeper may resume it."""
         with suppress(OSError):
             return msgspec.json.decode(self._confirmations.read_bytes(), type=dict[str, float])
         return {}

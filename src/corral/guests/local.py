@@ -85,9 +85,9 @@ class LocalHost:
         self.promise = self._ledger.promise()
 
     def needs_mounts(self) -> bool:
-        """Returns whether `find_mounts` must run although corrald has reported no change. The kernel's table may have
-        changed, or the last search for failed files has not ended in time. A mount that had failed may also be back,
-        because corrald can skip a brief state."""
+        """Returns whether `find_mounts` must run although corrald has reported no change. That is so if the kernel's
+        mount table has changed, or if the last search for guests on failed mounts has timed out. It is also so while a
+        mount is marked as failed, because corrald may not report a quick recovery."""
         return self._search_is_due or self._table != self._machine.devices()
 
     async def find_mounts(self) -> None:
@@ -116,12 +116,13 @@ class LocalHost:
             log.error("the guest %r is killed, because %s", name, reason)
 
     def misses_qemu(self, uuid: str) -> bool:
-        """Returns whether libvirt runs a guest whose QEMU the keeper would not find."""
+        """Returns whether libvirt reports a guest as running although its pid file leads to no QEMU process. The keeper
+        could not halt such a guest."""
         domain = self.seen.domains.get(uuid)
         return domain is not None and domain.is_up and not self._machine.qemus.exists(domain.name)
 
     def places(self) -> dict[str, str]:
-        """Returns the datastore of each mount point that has not failed, also of bind mounts."""
+        """Maps each working mount point, including bind mounts, to the name of its datastore."""
         known = self._datastores
         return {path: known[device] for path, device in self._machine.devices().items() if device in known}
 
@@ -168,8 +169,9 @@ class LocalHost:
         return seen
 
     async def testify(self) -> Testimony | None:
-        """Returns the report from which the other hosts write the records for this one. It has the images of each
-        guest, so that none restarts from a former image (GUEST-4). After a reboot, only the stored ones are known."""
+        """Returns the report about the local guests that this host sends while it cannot write the records, or None if
+        libvirt does not answer. The report identifies the images of each guest, so that no host restarts it from a
+        former image (GUEST-4). After a reboot, the images come from libvirt's persistent definition."""
         testimony, domains = await self.observe()
         entries, copies, images = dict(self.entries), dict[str, Copy](), {}
         if names := {uuid: domains[uuid].name for uuid in entries if uuid in domains}:
@@ -258,7 +260,8 @@ class LocalHost:
         self._ledger.wake_keeper()
 
     def note_incarnation(self, incarnation: int) -> None:
-        """Notes the present incarnation of corrald in `unhalted_in`, unless a guest is halted."""
+        """Stores the present incarnation of corrald in `unhalted_in`, unless a guest is halted. A higher incarnation
+        later shows that this host has left the cluster since the halt."""
         if not self.promise.halted and incarnation != self.unhalted_in:
             self.unhalted_in = incarnation
             with suppress(OSError):

@@ -90,8 +90,8 @@ def _clock() -> float:
 
 
 def _boot() -> str:
-    """Returns a name for this boot. A container has the boot id of its machine, so the start of its first process is
-    added."""
+    """Returns an identifier that changes with each boot. It includes the start time of process 1, because a restarted
+    container keeps the boot id of its kernel."""
     began = Path("/proc/1/stat").read_text(errors="replace").rpartition(")")[2].split()[19]
     return f"{Path('/proc/sys/kernel/random/boot_id').read_text().strip()}.{began}"
 
@@ -231,7 +231,8 @@ def _start_successor() -> None:
 
 
 async def _supervise(settings: Settings, stopped: asyncio.Event, keeper: Keeper) -> None:
-    """Runs the service again and again, until it has finished a stop and no guest is halted."""
+    """Restarts the service process whenever it ends. Returns once `stopped` is set, the service has exited cleanly, and
+    no guest is halted."""
     while True:
         try:
             status = await _run_child(settings, stopped, keeper)

@@ -132,8 +132,9 @@ class Mover:
         return guest.returns_to if guest.returns_to and not is_back else self._service.me.node
 
     async def hand_over(self, guest: Guest, node: int = 0) -> str:
-        """Moves the definition of a stopped guest to `node`. If `node` is 0, any host keeps the definition until this
-        host is back. Otherwise an operator could edit the guest here while no edit can be recorded (GUEST-4)."""
+        """Moves the definition of a stopped guest to `node`. If `node` is 0, any other host keeps it until this host is
+        back. A definition must not stay on a host in maintenance, because that host could not record an edit
+        (GUEST-4)."""
         service, me = self._service, self._service.me.node
         copy = await self._copy_of(guest)
         if len(copy.snapshots) > definitions.PACKED_MAX:

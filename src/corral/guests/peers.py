@@ -1,4 +1,4 @@
-"""The port of the services. They announce their hosts there, report changed records, and receive requests."""
+"""Connects the services of all hosts through a cluster port, for their states, changes of records, and requests."""
 
 import asyncio
 from collections.abc import Callable, Coroutine

@@ -105,8 +105,8 @@ class Recorder:
         seen: Observation,
         at: float,
     ) -> None:
-        """Adds the definitions of the guests in `own` to `found`, which is safe to record whenever this is
-        cancelled."""
+        """Reads the guests in `own` from libvirt, and adds their changed definitions to `found`. The caller may cancel
+        this at any time and still record `found`, because new disks block a restart until they are examined."""
         names = {uuid: seen.domains[uuid].name for uuid in own if uuid in seen.domains}
         copies = await self._hypervisor.copies(names) if names else {}
         copies = {uuid: it for uuid, it in copies.items() if seen.domains[uuid].is_up == (it.live is not None)}
@@ -138,15 +138,16 @@ class Recorder:
         return self._local.mounts.keys() >= {*guest.definition.datastores}
 
     async def _restore_disks(self, guest: Guest) -> None:
-        """Defines a failed guest from its record. If it has failed during a block job, the record may have the wrong
-        disks too, so an operator must decide (GUEST-4). A host that lacks a datastore could not examine the result."""
+        """Replaces libvirt's outdated definition of a failed guest with the recorded one. It does nothing if the guest
+        has failed during a block job, because the record may then be wrong too (GUEST-4). It also does nothing while a
+        datastore of the guest is not mounted here."""
         known = guest.definition
         if self._has_datastores(guest) and not (known.obstacle and definitions.parse(known.xml).obstacle):
             await self._redefine(guest, known.xml)
 
     async def _redefine(self, guest: Guest, xml: str) -> None:
-        """Replaces libvirt's persistent definition of a guest, and saves that in a file. It is read again first,
-        because it may have been edited while other guests were examined (GUEST-9)."""
+        """Replaces libvirt's persistent definition of a guest with `xml`, and saves the replaced text in a file. That
+        text is read anew, because an operator may have edited it while other guests were examined (GUEST-9)."""
         if (copy := (await self._hypervisor.copies({guest.uuid: guest.name})).get(guest.uuid)) is None:
             raise corral.ClusterError("libvirt does not report it")
         if copy.stored and copy.stored.xml != xml:
@@ -276,20 +277,22 @@ class Recorder:
 
 
 def _with_stop(guest: Guest, me: int, seen: Observation) -> Guest:
-    """Applies a stop on purpose to the definition in a record that does not have this stop yet."""
+    """Returns the record with `rules.after_stop` applied, if libvirt reports a deliberate stop of the guest that is not
+    recorded yet."""
     is_stopped = guest.runner_on(me) and seen.testimony and seen.testimony.ends.get(guest.uuid) is End.STOPPED
     return replace(guest, definition=rules.after_stop(guest.definition)) if is_stopped else guest
 
 
 def _is_recorded_as_seen(guest: Guest, me: int, copy: Copy) -> bool:
-    """Returns False for a guest that has just begun to run here, or has run without the service. Its record then needs
-    a new `recorded_at`, even if its definition is the same."""
+    """Returns whether the record can keep its `recorded_at` if the definition is unchanged. It cannot if the guest has
+    just started here, or has run while the service was stopped."""
     own = guest.runner_on(me)
     return not copy.live or bool(own and own.is_up and own.is_watched)
 
 
 def _coming(guest: Guest, me: int, copy: Copy) -> Definition | None:
-    """Returns the definition in the local libvirt that belongs into a guest's record, or None if there is none now."""
+    """Returns the definition from the local libvirt that should be recorded next. Returns None if that definition is
+    missing or outdated, or if the guest is moving to another host with unchanged disks."""
     if _is_outdated(guest.definition, copy) or (new := definitions.to_record(guest.definition, copy)) is None:
         return None
     is_leaving = guest.starter not in (0, me) or any(each.is_incoming for each in guest.runners_beside(me))
@@ -298,9 +301,9 @@ def _coming(guest: Guest, me: int, copy: Copy) -> Definition | None:
 
 
 def _unexamined(guest: Guest, me: int, new: Definition) -> Definition | None:
-    """Returns `new` with an obstacle to a restart, for the time until its files are examined. Returns None if the
-    record can wait for that, because the disks are the same and no block job has begun. If `new` may have former
-    disks, the recorded definition stays, and gets the obstacle."""
+    """Returns a provisional definition that blocks restarts until the files of `new` are examined. That is `new` with
+    an obstacle, or the recorded definition with an obstacle if `new` may name outdated images. Returns None if the
+    disks are unchanged and `new` has no new obstacle, such as a block job."""
     old = rules.with_home(guest, me).definition
     if _needs_proof(old, new):
         recorded, stored = (", ".join(each.disks.values()) for each in (old, new))
@@ -314,8 +317,9 @@ def _unexamined(guest: Guest, me: int, new: Definition) -> Definition | None:
 
 
 def _needs_proof(old: Definition, new: Definition) -> bool:
-    """Returns whether a guest has failed, and libvirt has other disks for it than were last seen in use. They may come
-    from a snapshot or a block job, but also from a former XML that was defined again (GUEST-4)."""
+    """Returns whether the image files must prove that `new` is newer than `old` (GUEST-4). That is necessary if a
+    failed guest is defined with other disks than it was last seen to use. A snapshot or a block job causes that, but so
+    does an operator who defines an old XML again."""
     was_in_use = old.was_running or old.obstacle.startswith(DISPUTED)  # A service of 0.3.0 keeps only the obstacle.
     return was_in_use and not new.was_running and definitions.replaces_disk(new, old)
 

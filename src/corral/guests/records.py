@@ -176,8 +176,8 @@ class Records(NamedTuple):
 
 
 class Sighting(msgspec.Struct, frozen=True):
-    """The images that the running guests of a host used as their disks at the time of day `at`, or later. An overlay of
-    such an image that has not changed since then has no data of its guest."""
+    """The images that the running guests of a host were seen to use as their disks, no earlier than the time of day
+    `at`. If an overlay of such an image has not changed since then, the guest has not switched to that overlay."""
 
     at: float = 0
     images: frozenset[str] = frozenset()

@@ -78,7 +78,8 @@ def _superseded(recorded: Definition) -> Definition:
 
 
 def after_stop(recorded: Definition) -> Definition:
-    """Returns a definition after a stop on purpose, which makes libvirt's persistent definition the valid one."""
+    """Returns the recorded definition as it should be after a deliberate stop. libvirt's persistent definition is valid
+    from then on. If that has other disks, the result blocks restarts until they are recorded."""
     return replace(recorded, was_running=False) if recorded.stored_disks is None else _superseded(recorded)
 
 
@@ -122,8 +123,8 @@ def end_in_testimony(guest: Guest, runner: Runner, host: Host, *, is_own: bool =
 
 
 def with_reported_images(guest: Guest, runner: Runner, host: Host) -> Guest:
-    """Returns the record with an obstacle to a restart if the home of the guest reports an image that the record lacks
-    (GUEST-4). The home removes that obstacle when it can write the records again."""
+    """Blocks the restart of a guest if its host cannot write the records, and reports an image or an obstacle that the
+    record lacks (GUEST-4). Returns the new record. That host lifts the block when it can record the change itself."""
     known, testimony = guest.definition, host.testimony
     if testimony is None or guest.home != host.node or not runner.is_up:
         return guest

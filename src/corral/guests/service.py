@@ -1,4 +1,4 @@
-"""The service of one host. It gives the engine its facts, and carries out the plan.
+"""The service of one host. It passes the state of the guests and hosts to the engine, and carries out its decisions.
 
 Only `_restart` and the starts use the records. If their datastore hangs, the other loops go on, and send the testimony
 of this host to the other hosts, which then write the records for it.
@@ -294,10 +294,12 @@ class Service:
     async def _judge_halted(
         self, records: Records, read_at: float, fences: Sequence[corral.Fenced], *, is_current: bool
     ) -> bool:
-        """Kills each halted guest that another host may have started, and confirms the others (GUEST-7). The
-        confirmation writes the record, so that a late change by another host fails. A guest that is not protected any
-        more continues too, if this host has stayed a member and so still has the locks of its images. Returns whether a
-        write was attempted."""
+        """Kills each halted guest that another host may have started, and lets the keeper resume the others (GUEST-7).
+        Returns whether it has tried to write a record.
+
+        Before a guest resumes, its record is written with a new version, so that a delayed takeover by another host
+        fails. A guest that is no longer protected resumes only if this host has stayed a member, and so still has the
+        locks of its images."""
         me, has_written = self._members.me, False
         self.local.note_incarnation(self._incarnation)
         for uuid, name in self.local.promise.halted.items():

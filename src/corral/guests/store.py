@@ -159,8 +159,9 @@ class Store:
 
     @_for_sightings
     def write_sighting(self, node: int, sighting: Sighting) -> None:
-        """Stores the sighting of a host. It writes in place, because a change of the directory would make all hosts
-        compare all records. zlib detects a torn write, and ignores the rest of a longer content."""
+        """Stores the list of images that are in use on a host. The file is overwritten in place, because a rename would
+        change the directory, and all hosts would then check all records. The checksum of zlib detects a torn write, and
+        zlib ignores trailing bytes from an earlier, longer list."""
         with open(os.open(self._directory() / f"sighting.{node}", os.O_WRONLY | os.O_CREAT, 0o600), "wb") as file:
             file.write(zlib.compress(msgspec.json.encode(sighting)))
             file.flush()

@@ -26,7 +26,8 @@ STARTS_TPM_LATE: Final = 7_002_000  # From this version on, the QEMU of a destin
 
 @cache
 def _capabilities(program: str, _modified: int) -> bytes:
-    """Asks swtpm once for each time of its file, because an upgrade may replace it while the service runs."""
+    """Returns the capabilities that swtpm prints. The modification time of the program is part of the cache key,
+    because an upgrade may replace swtpm while the service runs."""
     return subprocess.check_output([program, "socket", "--print-capabilities"], timeout=30)
 
 
@@ -45,7 +46,8 @@ def _is_listed() -> bool:
 
 
 def _unaided_state(live: Definition) -> str:
-    """Returns the place of the state of a TPM whose swtpm will not pass its lock on, or ""."""
+    """Returns the path of a guest's TPM state if its swtpm will not release the lock for a migration, and otherwise
+    ""."""
     path = next((each.path for each in definitions.files(live.xml) if each.role == TPM), "")
     return "" if not path or b"can_migrate_shared_storage='yes'" in status_of(live.name) else path
 
