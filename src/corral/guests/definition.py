@@ -296,8 +296,8 @@ def with_disks_of(last: Definition, known: Definition) -> Definition:
     disks = {_attribute(each, "target", "dev"): each for each in _root(last.xml).iterfind("devices/disk")}
     for disk in root.findall("devices/disk"):
         target = _attribute(disk, "target", "dev")
-        if target in last.disks and last.disks[target] != known.disks.get(target):
-            disk[:] = [*disks[target]]
+        if target in disks and last.disks.get(target) != known.disks.get(target):
+            disk.attrib, disk[:] = disks[target].attrib, [*disks[target]]
     return parse(tostring(root, "unicode"))
 
 

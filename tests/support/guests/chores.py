@@ -529,6 +529,19 @@ async def a_host_without_the_records_reports_a_move_to_a_device(world):
     assert "could not record" in world.shown()["g"].why
 
 
+async def an_unseen_move_to_a_device_blocks_the_restart_after_a_crash(world):
+    host = world.hosts[1]
+    await world.add_guest("g", 1)
+    with faults.service_hangs(world, host):
+        await asyncio.sleep(5)
+        await copy_and_define_again(host, "g")
+        domain = host.libvirt.domains["g"]
+        domain.live = domain.live.replace("'file'><source file=", "'block'><source dev=")
+        host.libvirt.crash(domain)
+    await asyncio.sleep(60)
+    assert "is not a file on a datastore" in world.shown()["g"].why
+
+
 async def a_hook_that_may_no_longer_write_starts_no_old_image(world):
     await world.add_guest("g", 1)
     world.hosts[1].libvirt.hook_may_write = False
@@ -572,6 +585,7 @@ STORIES = (
     a_move_outlasts_the_crash_of_an_undefined_guest,
     a_host_without_the_records_reports_the_end_of_a_copy,
     a_host_without_the_records_reports_a_move_to_a_device,
+    an_unseen_move_to_a_device_blocks_the_restart_after_a_crash,
     a_hook_that_may_no_longer_write_starts_no_old_image,
     a_move_that_was_never_seen_outlasts_its_former_definition,
     a_host_without_the_records_reports_a_move,
