@@ -2,10 +2,8 @@
 leftovers."""
 
 import ast
-import io
 import json
 import re
-import tokenize
 from collections import Counter
 from collections.abc import Iterator
 from functools import cache
@@ -123,6 +121,10 @@ HABITS = {
     ),
 }
 
+# The module `tokenize` would need several seconds to find the comments of all files.
+STRINGS = (rf"{quote}(?:[^\\'\"]++|\\.|['\"])*?{quote}" for quote in ('"' * 3, "'" * 3, '"', "'"))
+STRING_OR_COMMENT = re.compile("|".join((*STRINGS, r"#[^\n]*")), re.DOTALL)
+
 PLAIN = [
     *(name(path) for path in sorted((ROOT / "src/corral").iterdir()) if path.suffix == ".py" or any(path.glob("*.py"))),
     *(name(path.parent) for path in sorted((ROOT / "tests/unit").glob("*/__init__.py"))),
@@ -161,15 +163,15 @@ def prose(path: Path) -> Iterator[str]:
     for node in statements(path):
         if isinstance(node, ast.Expr):
             yield node.value.value
-    comments = [
-        token for token in tokenize.generate_tokens(io.StringIO(text).readline) if token.type == tokenize.COMMENT
-    ]
     block: list[str] = []
-    for before, token in zip([None, *comments], comments, strict=False):
-        if before is not None and token.start[0] != before.start[0] + 1:
-            yield " ".join(block)
-            block = []
-        block.append(token.string.lstrip("# "))
+    end = 0
+    for match in STRING_OR_COMMENT.finditer(text):
+        if match[0].startswith("#"):
+            if block and text.count("\n", end, match.start()) > 1:
+                yield " ".join(block)
+                block = []
+            block.append(match[0].lstrip("# "))
+            end = match.end()
     yield " ".join(block)
 
 
@@ -250,12 +252,11 @@ def test_tests_import_their_own_directory_or_support_and_no_test_file() -> None:
 def test_no_leftovers() -> None:
     mine = Path(__file__)
     found = [
-        f"{name(path)}:{number}: {what}"
+        f"{name(path)}:{len(text[: match.end()].splitlines())}: {what}"
         for path in (*SOURCES, *TESTS, *PAGES, *(ROOT / "bench").glob("*.py"))
-        if path != mine
-        for number, line in enumerate(path.read_text().splitlines(), 1)
+        if path != mine and (text := path.read_text())
         for pattern, what in LEFTOVERS
-        if pattern.search(line)
+        for match in pattern.finditer(text)
     ]
     assert not found, "\n".join(found)
 
