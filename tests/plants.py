@@ -3,9 +3,9 @@
     python -m tests.plants [--only TEXT]
 
 A plant is a bug put into the code by a patch. Each must be caught, by the invariant it is there for where it names one,
-within 50 seeds, those of the dlm within 150. A table shows the plants of the simulations. Then pytest runs the tests
-with the marker `plant`: the plants beside unit tests, those of the conformance suite, and the canaries of the fuzzer.
-The exit status is 1 unless all are caught.
+within the seeds of `tests/support/plants/search.py`. A table shows the plants of the simulations. Then pytest runs the
+tests with the marker `plant`: the plants beside unit tests, those of the conformance suite, and the canaries of the
+fuzzer. The exit status is 1 unless all are caught.
 """
 
 import argparse
@@ -54,8 +54,8 @@ from tests.support.plants import (
     recovery_plants,
     restart_plants,
 )
+from tests.support.plants.search import seeds_for
 
-SEEDS: Final = range(50)
 GFS_ERRORS: Final = (AssertionError, JournalDamaged, BlockDamaged, MountRefused, OSError, StuckError)
 
 
@@ -67,7 +67,7 @@ class Planted(NamedTuple):
     caught_by: tuple[str, ...]
     plant: Callable[[pytest.MonkeyPatch], Any]
     verdict: Callable[[int], str]
-    seeds: Sequence[int] = SEEDS
+    first_seed: int = 0
 
 
 def words_of(run: Callable[..., Any], *arguments: Any, errors: Any = AssertionError, **named: Any) -> str:
@@ -76,11 +76,6 @@ def words_of(run: Callable[..., Any], *arguments: Any, errors: Any = AssertionEr
     except errors as error:
         return (str(error).splitlines() or [type(error).__name__])[0] or type(error).__name__
     return ""
-
-
-def first(known: int) -> list[int]:
-    """The seed that is known to show it, then the others."""
-    return [known, *(seed for seed in SEEDS if seed != known)]
 
 
 # --- where plants are ------------------------------------------------------------------------------------------------
@@ -139,7 +134,7 @@ def of_fence() -> Iterator[Planted]:
 def of_keys() -> Iterator[Planted]:
     for entry in key_plants.PLANTS:
         verdict = partial(words_of, keys_pair.run)
-        yield Planted(f"keys: {entry.plant.__name__}", (entry.caught_by,), entry.plant, verdict, first(entry.seed))
+        yield Planted(f"keys: {entry.plant.__name__}", (entry.caught_by,), entry.plant, verdict, entry.seed)
 
 
 def of_guests() -> Iterator[Planted]:
@@ -161,7 +156,6 @@ def of_dlm() -> Iterator[Planted]:
                 invariants,
                 bug,
                 partial(words_of, run),
-                range(dlm_plants.PLANT_SEEDS),
             )
 
 
@@ -181,14 +175,12 @@ def of_gfs() -> Iterator[Planted]:
             lambda seed: words_of(nodes.run, seed, errors=GFS_ERRORS, kind=("kill", "sequential")[seed % 2]),
         )
     for name, bug in gfs_plants.POWER_PLANTS.items():
-        seeds = first(gfs_plants.POWER_FIRST.get(name, 0))
         power = partial(words_of, gfs_power.run, errors=GFS_ERRORS)
-        yield Planted(f"gfs power: {name}", ("",), bug, power, seeds)
+        yield Planted(f"gfs power: {name}", ("",), bug, power)
     for name, bug in gfs_plants.BUSY_PLANTS.items():
         yield Planted(f"gfs busy: {name}", ("",), bug, lambda seed: words_of(busy.run, seed, errors=GFS_ERRORS))
     for name, (bug, invariant) in gfs_plants.THIN_PLANTS.items():
-        seeds = first(gfs_plants.THIN_FIRST)
-        yield Planted(f"gfs thin: {name}", (invariant,), bug, partial(words_of, thin.run), seeds)
+        yield Planted(f"gfs thin: {name}", (invariant,), bug, partial(words_of, thin.run), gfs_plants.THIN_FIRST)
     for name, (bug, invariant) in gfs_plants.RECORD_PLANTS.items():
         yield Planted(f"gfs records: {name}", (invariant,), bug, partial(words_of, records.run))
     for name, (bug, invariant) in gfs_plants.DEADLOCK_PLANTS.items():
@@ -203,7 +195,7 @@ def of_nodes() -> Iterator[Planted]:
             named = re.search(r"\b(?:CLIENT|CMAN|DISK|FUSE|SIM|GFS|RECOVERY|REPLICA)-\d", said)
             return said[named.start() :] if named else said
 
-        yield Planted(f"nodes: {entry.plant.__name__}", entry.caught_by, entry.plant, verdict, first(entry.seed))
+        yield Planted(f"nodes: {entry.plant.__name__}", entry.caught_by, entry.plant, verdict, entry.seed)
 
 
 SOURCES: Final = (
@@ -232,9 +224,10 @@ def names(words: str, invariant: str) -> bool:
 def catch(planted: Planted) -> tuple[int, str]:
     """The seed at which it was caught and the words, or -1 and the last words that were about something else."""
     last = "nothing was noticed"
+    simulation, _, bug = planted.name.partition(": ")
     with pytest.MonkeyPatch.context() as patch:
         planted.plant(patch)
-        for seed in planted.seeds:
+        for seed in seeds_for(simulation, bug, planted.first_seed):
             words = planted.verdict(seed)
             if words and any(names(words, invariant) for invariant in planted.caught_by):
                 return seed, words

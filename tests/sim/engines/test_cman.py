@@ -9,6 +9,7 @@ from tests.support.engines.cman_cluster import DETECT, TIMING, Cluster, Violatio
 from tests.support.engines.notation import Story
 from tests.support.plants import change_plants
 from tests.support.plants.cman_plants import PLANTS, Plant
+from tests.support.plants.search import seeds_for
 
 # Seeds that failed once, with what they showed. The engines have changed since, so they are stories no more, but each
 # stands for a kind of run that found something.
@@ -62,8 +63,8 @@ def test_no_invariant_is_violated_while_the_record_changes():
 @pytest.mark.parametrize("plant", PLANTS + change_plants.PLANTS, ids=lambda plant: plant.plant.__name__)
 def test_planted_bug_is_caught(plant: Plant, monkeypatch: pytest.MonkeyPatch) -> None:
     plant.plant(monkeypatch.setattr)
-    body = run if plant in PLANTS else cman_changes.run
-    for seed in range(50):
+    name, body = ("cman", run) if plant in PLANTS else ("cman.changes", cman_changes.run)
+    for seed in seeds_for(name, plant.plant.__name__):
         try:
             body(seed, kinds=plant.kinds)
         except AssertionError as error:

@@ -7,7 +7,8 @@ import pytest
 from tests.sim.replay import explained, seeds_of
 from tests.support.engines import dlm_deadlocks, dlm_departures, dlm_values
 from tests.support.engines.dlm_cluster import run
-from tests.support.plants.dlm_plants import FOUND_BY, PLANT_FIRST, PLANT_SEEDS
+from tests.support.plants.dlm_plants import FOUND_BY
+from tests.support.plants.search import seeds_for
 
 pytestmark = pytest.mark.slow
 
@@ -53,12 +54,12 @@ def test_deadlocks_are_found_and_no_others():
 )
 def test_the_checkers_catch_what_they_exist_for(plant, invariants, body, monkeypatch):
     plant(monkeypatch)
-    for seed in (PLANT_FIRST.get(plant.__name__, 0), *range(PLANT_SEEDS)):
+    for seed in seeds_for("dlm", plant.__name__):
         caught = violation_of(seed, body)
         if caught:
             assert caught.startswith(invariants)
             return
-    pytest.fail(f"{plant.__doc__} Nobody noticed in {PLANT_SEEDS} seeds.")
+    pytest.fail(f"{plant.__doc__} No seed showed it.")
 
 
 def violation_of(seed, body):

@@ -12,12 +12,12 @@ from tests.support.plants.gfs_plants import (
     BUSY_PLANTS,
     NODE_PLANTS,
     PLANTS,
-    POWER_FIRST,
     POWER_PLANTS,
     RECORD_PLANTS,
     THIN_FIRST,
     THIN_PLANTS,
 )
+from tests.support.plants.search import seeds_for
 
 
 @pytest.mark.parametrize("seed", range(8))
@@ -76,28 +76,6 @@ def test_processes_that_wait_for_each_others_record_locks_do_not_wait_for_ever(s
     assert deadlocks.run(seed)["calls"] > 100
 
 
-# The seed that caught a bug when it was planted is tried first; all fifty are, before it counts as missed.
-FIRST = {
-    "commit_without_flush": 2,
-    "hand_over_without_data": 19,
-    "hand_over_without_revokes": 32,
-    "no_gate": 2,
-    "no_replay": 12,
-    "no_revokes": 7,
-    "replay_what_may_be_lost": 19,
-    "reuse_at_once": 3,
-    "trust_torn_commits": 23,
-    "write_over_what_was_cut_off": 19,
-}
-BUSY_FIRST = {"cut_before_written": 22}
-RECORD_FIRST = {"believe_a_survivors_copy": 50, "void_all_after_a_death": 2, "write_over_an_unread_table": 9}
-
-
-def seeds(name: str, known: dict[str, int] = FIRST) -> list[int]:
-    first = known.get(name, 0)
-    return [first, *(seed for seed in range(50) if seed != first)]
-
-
 def caught(seed: int) -> bool:
     """By a checker, an invariant, or by the filesystem refusing what it finds."""
     try:
@@ -112,7 +90,7 @@ def caught(seed: int) -> bool:
 @pytest.mark.parametrize("name", sorted(PLANTS))
 def test_a_planted_bug_is_caught(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     PLANTS[name](monkeypatch)
-    assert any(caught(seed) for seed in seeds(name))
+    assert any(caught(seed) for seed in seeds_for("gfs", name))
 
 
 def caught_by_nodes(seed: int) -> bool:
@@ -128,7 +106,7 @@ def caught_by_nodes(seed: int) -> bool:
 @pytest.mark.parametrize("name", sorted(NODE_PLANTS))
 def test_a_bug_planted_between_nodes_is_caught(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     NODE_PLANTS[name](monkeypatch)
-    assert any(caught_by_nodes(seed) for seed in seeds(name))
+    assert any(caught_by_nodes(seed) for seed in seeds_for("gfs nodes", name))
 
 
 def caught_by_power(seed: int) -> bool:
@@ -144,7 +122,7 @@ def caught_by_power(seed: int) -> bool:
 @pytest.mark.parametrize("name", sorted(POWER_PLANTS))
 def test_a_bug_planted_in_a_recovery_is_caught(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     POWER_PLANTS[name](monkeypatch)
-    assert any(caught_by_power(seed) for seed in seeds(name, POWER_FIRST))
+    assert any(caught_by_power(seed) for seed in seeds_for("gfs power", name))
 
 
 def caught_by_programs(seed: int) -> bool:
@@ -160,7 +138,7 @@ def caught_by_programs(seed: int) -> bool:
 @pytest.mark.parametrize("name", sorted(BUSY_PLANTS))
 def test_a_bug_planted_beside_a_commit_is_caught(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     BUSY_PLANTS[name](monkeypatch)
-    assert any(caught_by_programs(seed) for seed in seeds(name, BUSY_FIRST))
+    assert any(caught_by_programs(seed) for seed in seeds_for("gfs busy", name))
 
 
 @pytest.mark.slow
@@ -170,7 +148,7 @@ def test_a_bug_planted_in_a_thin_image_is_shown_by_a_power_loss(name: str, monke
     plant, invariant = THIN_PLANTS[name]
     plant(monkeypatch)
     with pytest.raises(crash.ViolationError, match=rf"^{invariant} .* cut \d+"):
-        all(map(thin.run, seeds(name, {name: THIN_FIRST})))
+        all(map(thin.run, seeds_for("gfs thin", name, THIN_FIRST)))
 
 
 def broken_by_record_locks(seed: int) -> str:
@@ -187,4 +165,4 @@ def broken_by_record_locks(seed: int) -> str:
 def test_a_bug_planted_in_record_locks_is_caught(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     plant, invariant = RECORD_PLANTS[name]
     plant(monkeypatch)
-    assert any(broken_by_record_locks(seed).startswith(invariant) for seed in seeds(name, RECORD_FIRST))
+    assert any(broken_by_record_locks(seed).startswith(invariant) for seed in seeds_for("gfs records", name))

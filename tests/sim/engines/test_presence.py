@@ -12,6 +12,7 @@ from tests.support.engines.presence_cluster import ReleasedCluster, run
 from tests.support.nodes import nodes, provided
 from tests.support.plants.cman_plants import Plant
 from tests.support.plants.presence_plants import PLANTS
+from tests.support.plants.search import seeds_for
 
 
 def test_no_invariant_is_violated() -> None:
@@ -51,7 +52,7 @@ def test_two_nodes_whose_providers_both_report_a_quorum_after_a_cut(two_node: bo
 @pytest.mark.parametrize("plant", PLANTS, ids=lambda plant: plant.plant.__name__)
 def test_planted_bug_is_caught(plant: Plant, monkeypatch: pytest.MonkeyPatch) -> None:
     plant.plant(monkeypatch.setattr)
-    for seed in range(50):
+    for seed in seeds_for("presence", plant.plant.__name__):
         try:
             run(seed, kinds=plant.kinds, faults=14)
         except AssertionError as error:

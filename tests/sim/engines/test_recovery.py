@@ -5,9 +5,9 @@ import pytest
 from tests.sim.replay import explained, outputs_by_hash_seed
 from tests.support.engines import recovery_cluster
 from tests.support.plants.recovery_plants import PLANTS, Plant
+from tests.support.plants.search import seeds_for
 
 SEEDS = range(100)
-PLANT_SEEDS = range(50)
 
 
 @pytest.mark.slow
@@ -34,7 +34,7 @@ def test_a_seed_is_one_story() -> None:
 def test_a_planted_bug_is_caught(plant: Plant, monkeypatch: pytest.MonkeyPatch) -> None:
     plant.plant(monkeypatch.setattr)
     verdicts: list[str] = []
-    for seed in PLANT_SEEDS:
+    for seed in seeds_for("recovery", plant.plant.__name__):
         try:
             recovery_cluster.run(seed)
         except recovery_cluster.Violation as error:  # the checker's word, not the engine's own assert

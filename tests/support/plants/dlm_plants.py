@@ -14,9 +14,6 @@ from corral.dlm.space import Space
 from tests.support.engines import dlm_deadlocks, dlm_departures, dlm_values
 from tests.support.engines.dlm_cluster import run
 
-PLANT_SEEDS = 150  # the rarest shows in one of thirty
-PLANT_FIRST = {"believe_old_answers": 125}  # a seed known to show it
-
 
 def overtake_conversions(patch):
     """The grant rules forget that a converting lock still holds its old mode."""

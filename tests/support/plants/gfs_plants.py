@@ -425,4 +425,3 @@ PLANTS: dict[str, Plant] = {
     "dirty_beyond_the_end": dirty_beyond_the_end,
     "write_over_what_was_cut_off": write_over_what_was_cut_off,
 }
-POWER_FIRST = {"replay_what_may_be_lost": 344}  # seeds known to show it: fewer than one in a hundred do

@@ -1,0 +1,44 @@
+"""The order in which the seeds are tried that may show a planted bug.
+
+A change of the code can give a seed another course. The test then searches the other seeds, and only takes longer.
+`python -m tests.plants --only NAME` prints the seed to enter here.
+"""
+
+from typing import Final
+
+# For each simulation, a seed that shows the bug. Bugs that one of the first seeds shows need no entry.
+KNOWN: Final = {
+    "cman": {"accept_anything": 29, "count_the_forgetful": 27},
+    "cman.changes": {"both_halves_win_a_tie": 24, "no_node_catches_up": 19, "the_next_record_decides_alone": 19},
+    "dlm": {
+        "believe_old_answers": 68,
+        "forget_adopted_locks": 25,
+        "report_each_time": 9,
+        "search_only_once": 12,
+        "trust_unfinished_masters": 50,
+    },
+    "gfs": {
+        "commit_without_flush": 2,
+        "no_revokes": 7,
+        "replay_what_may_be_lost": 1,
+        "reuse_at_once": 3,
+        "trust_torn_commits": 13,
+        "write_over_what_was_cut_off": 19,
+    },
+    "gfs busy": {"cut_before_written": 22},
+    "gfs nodes": {"hand_over_without_data": 19, "hand_over_without_revokes": 32, "no_gate": 2, "no_replay": 12},
+    "gfs power": {"replay_what_may_be_lost": 344},  # Fewer than one seed in a hundred shows it.
+    "gfs records": {"believe_a_survivors_copy": 17, "write_over_an_unread_table": 9},
+    "group": {
+        "confirm_a_decision_at_its_delivery": 154,
+        "forget_an_interrupted_change": 41,
+        "number_in_order_of_arrival": 58,
+    },
+}
+SEARCHED: Final = {"dlm": 150, "group": 400}  # The other simulations must show a bug within 50 seeds.
+
+
+def seeds_for(simulation: str, bug: str, first: int = 0) -> list[int]:
+    """Returns the known seed of the bug, or `first` if it has none, and then the other seeds of the search."""
+    first = KNOWN.get(simulation, {}).get(bug, first)
+    return [first, *(seed for seed in range(SEARCHED.get(simulation, 50)) if seed != first)]
