@@ -96,7 +96,8 @@ class SimDevice:
         self.name = name
         self.size = size
         self.sizes: dict[str, int] = {}  # a smaller size, for each machine that has not rescanned the device
-        self.image = mmap.mmap(-1, size)  # anonymous memory, which is allocated only where it is written
+        # Private memory is allocated only where it is written. Shared memory would be allocated by a read too.
+        self.image = mmap.mmap(-1, size, mmap.MAP_PRIVATE)
         self.rng = Random(environment.rng.getrandbits(64))
         self.slowness = 1
         self.error: int | None = None  # every operation fails with this errno
@@ -383,7 +384,7 @@ class DiskRead(DiskOperation):
         self.into: Sequence[memoryview] = ()
 
     def take_effect(self) -> None:
-        self.data = bytearray(self.device.image[self.offset : self.offset + self.length])
+        self.data = bytearray(memoryview(self.device.image)[self.offset : self.offset + self.length])
         for buffer in self.into:
             buffer[:] = self.data[: len(buffer)]
             del self.data[: len(buffer)]
