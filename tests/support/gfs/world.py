@@ -3,9 +3,11 @@
 `run(coroutine)` drives until it is done; `now` moves to the next timer when nothing else can go on.
 """
 
+import ctypes
 import heapq
 from collections.abc import Callable, Coroutine, Generator, Sequence
 from errno import ENODATA
+from functools import cache
 from random import Random
 from typing import Any
 
@@ -13,6 +15,7 @@ from corral.base.world import Write
 from tests.simulator.disk import each_in_order
 
 BLOCK = 4096
+M_TRIM_THRESHOLD, M_MMAP_MAX = -1, -4  # parameters of mallopt(3)
 
 
 class Future:
@@ -187,12 +190,22 @@ class World:
         self._timers.clear()
 
 
+@cache
+def _reuse_freed_memory() -> None:
+    """By default, glibc maps new memory for each disk of 32 MiB and for each copy of it. The page faults then take up
+    to a third of the time of a test."""
+    if mallopt := getattr(ctypes.CDLL(None), "mallopt", None):
+        mallopt(M_MMAP_MAX, 0)
+        mallopt(M_TRIM_THRESHOLD, 512 << 20)
+
+
 class MemoryDisk:
     """A disk whose every operation completes a step later; keeps a log of writes and flushes when asked to."""
 
     block_size = sector = BLOCK
 
     def __init__(self, world: World, blocks: int, content: bytearray | None = None) -> None:
+        _reuse_freed_memory()
         self.world = world
         self.content = content if content is not None else bytearray(blocks * BLOCK)
         self.log: list[tuple[str, int, bytes]] | None = None
@@ -256,6 +269,13 @@ class MemoryDisk:
 
     def close(self) -> None:
         return
+
+
+def used_disk(world: World, blocks: int, former: bytes = b"\xff") -> MemoryDisk:
+    """Returns a disk that is filled with the byte `former`, except for its first 32 blocks."""
+    content = bytearray(former) * (blocks * BLOCK)
+    content[: 32 * BLOCK] = bytes(32 * BLOCK)
+    return MemoryDisk(world, blocks, content)
 
 
 class SparseDisk:

@@ -33,7 +33,7 @@ from tests.support.engines.gfs.crash import (
 )
 from tests.support.engines.gfs.nodes import ME, NODES, cluster_of, sleep
 from tests.support.engines.gfs.thin import after_power_loss
-from tests.support.gfs.world import BLOCK, MemoryDisk
+from tests.support.gfs.world import BLOCK, used_disk
 
 DISK_BLOCKS = 4096
 FILE_BLOCKS = 24
@@ -364,8 +364,7 @@ def run(seed, steps=12, cuts=CUTS, story=None):
         patch.object(sharing, "UNIT", Random(seed).choice([1, 4, 4, 256])),
         patch.object(families, "FAMILIES_MAX", seed % 2 * 1024),
     ):
-        cluster.disk = MemoryDisk(cluster.world, DISK_BLOCKS)
-        cluster.disk.content[32 * BLOCK :] = b"\xff" * ((DISK_BLOCKS - 32) * BLOCK)
+        cluster.disk = used_disk(cluster.world, DISK_BLOCKS)
         base = bytearray(cluster.disk.content)
         cluster.disk.log = log = []
         cluster.story, cluster.story_time = story, log.__len__

@@ -31,7 +31,7 @@ from tests.support.engines.notation import Story
 from tests.support.gfs.discards import check_discards, discards_in
 from tests.support.gfs.limits import bitmaps_in
 from tests.support.gfs.shadows import SHADOW, Shadows, clones_in
-from tests.support.gfs.world import BLOCK, MemoryDisk, World
+from tests.support.gfs.world import BLOCK, MemoryDisk, World, used_disk
 
 SECTOR = 512
 ME = Caller(1000, 1000, 1)
@@ -493,8 +493,7 @@ def lost_at(content: bytes, version: bytes) -> int:
 def record(seed: int, operations: int, story: Story | None = None) -> Recording:
     rng = Random(seed)
     world = World(Random(seed + 1))
-    disk = MemoryDisk(world, BLOCKS)
-    disk.content[32 * BLOCK :] = b"\xff" * ((BLOCKS - 32) * BLOCK)  # No file has this byte.
+    disk = used_disk(world, BLOCKS)  # No file has its byte.
     world.run(
         mkfs.format(
             world,

@@ -27,7 +27,7 @@ from tests.support.engines.gfs.clones import newest_overtakes
 from tests.support.engines.gfs.crash import SECTOR, ViolationError, before_flush, forget_removed, power_lost, survey
 from tests.support.engines.gfs.direct import OTHER, PUNCH, ZERO, Change
 from tests.support.engines.gfs.nodes import ME, NODES, cluster_of, sleep
-from tests.support.gfs.world import BLOCK, MemoryDisk
+from tests.support.gfs.world import BLOCK, used_disk
 
 DISK_BLOCKS = 8192
 EACH = BLOCK // SECTOR
@@ -387,8 +387,7 @@ class Play:
 def run(seed, steps=16, cuts=CUTS, story=None):
     """Raises ViolationError with the seed and the cut. With `cuts` None, the power fails before every flush."""
     with cluster_of(seed) as (cluster, rng), patch.object(copies, "UNIT", Random(seed).choice([1, 4, 16])):
-        cluster.disk = MemoryDisk(cluster.world, DISK_BLOCKS)
-        cluster.disk.content[32 * BLOCK :] = b"\xff" * ((DISK_BLOCKS - 32) * BLOCK)
+        cluster.disk = used_disk(cluster.world, DISK_BLOCKS)
         base = bytearray(cluster.disk.content)
         cluster.disk.log = log = []
         cluster.story, cluster.story_time = story, log.__len__

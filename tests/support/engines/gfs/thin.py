@@ -13,7 +13,7 @@ from corral.api.gfs import ROOT, Changes
 from tests.support.engines.gfs.crash import SECTOR, ViolationError, crash_image, power_lost, survey
 from tests.support.engines.gfs.direct import BLOCKS, OTHER, PUNCH, Image, content
 from tests.support.engines.gfs.nodes import ME, NODES, cluster_of, sleep
-from tests.support.gfs.world import BLOCK, MemoryDisk
+from tests.support.gfs.world import BLOCK, used_disk
 
 DISK_BLOCKS = 4096
 FORMER, DISCARDED = b"\xff", b"\xfe"
@@ -118,8 +118,7 @@ def after_power_loss(durable, cached, rng):
 def run(seed, steps=6, story=None):
     """Raises ViolationError with the seed and the cut."""
     with cluster_of(seed) as (cluster, rng):
-        cluster.disk = MemoryDisk(cluster.world, DISK_BLOCKS)
-        cluster.disk.content[32 * BLOCK :] = FORMER * ((DISK_BLOCKS - 32) * BLOCK)
+        cluster.disk = used_disk(cluster.world, DISK_BLOCKS, FORMER)
         cluster.disk.log = log = []
         cluster.discard = True
         cluster.story, cluster.story_time = story, log.__len__
