@@ -22,10 +22,14 @@ def test_direct_requests_beside_everything_that_ends_a_grant():
     assert sum(direct.run(seed)["operations"] for seed in range(2)) > 100
 
 
+def play_more_seeds(*, first):
+    for seed in sorted(range(2, 30), key=lambda seed: seed != first):
+        direct.run(seed)
+
+
 @pytest.mark.slow
 def test_more_seeds_of_direct_requests():
-    for seed in range(2, 30):
-        direct.run(seed)
+    play_more_seeds(first=2)
 
 
 @caught_by("GFS-38", test_more_seeds_of_direct_requests)
@@ -48,7 +52,7 @@ def test_plant_the_threads_flush_in_place_of_a_commit(monkeypatch):
     rewrite(monkeypatch, grants.Grant, "require_commit", "self.table.update(self)", "pass")
 
 
-@caught_by("GFS-39", test_more_seeds_of_direct_requests)
+@caught_by("GFS-39", lambda: play_more_seeds(first=18))
 def test_plant_a_grant_leaves_blocks_in_the_cache(monkeypatch):
     allow = Direct._allow_writes
 

@@ -30,10 +30,14 @@ def test_guests_on_clones_beside_everything_else():
     assert sum(images.run(seed, cuts=2)["operations"] for seed in range(2)) > 100
 
 
+def play_more_seeds(*, first):
+    for seed in sorted(range(2, 22), key=lambda seed: seed != first):
+        images.run(seed, cuts=2)
+
+
 @pytest.mark.slow
 def test_more_seeds_of_guests_on_clones():
-    for seed in range(2, 22):
-        images.run(seed, cuts=2)
+    play_more_seeds(first=2)
 
 
 @caught_by("GFS-141", test_more_seeds_of_guests_on_clones)
@@ -61,7 +65,7 @@ def test_plant_the_threads_write_beside_a_new_reader(monkeypatch):
     rewrite(monkeypatch, Grant, "pages_read", "self.table is not None", "False")
 
 
-@caught_by("FUSE-40", test_more_seeds_of_guests_on_clones)
+@caught_by("FUSE-40", lambda: play_more_seeds(first=11))
 def test_plant_the_threads_get_the_blocks_of_a_reader(monkeypatch):
     rewrite(monkeypatch, Grant, "alike_around", "self.pages is None", "True")
 
