@@ -13,6 +13,7 @@ import subprocess
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -78,6 +79,16 @@ mount -t cgroup -o none,name=systemd cgroup sys/fs/cgroup/systemd
 mount -o remount,ro sys/fs/cgroup  # otherwise systemd also makes groups in the hierarchies of this machine
 exec env -i container=test PATH=/usr/sbin:/usr/bin setpriv --bounding-set=-sys_time,-sys_module,-sys_boot,-sys_rawio \\
     chroot . /{SYSTEMD} --unit=multi-user.target --log-target=console
+"""
+
+# The standard input is an archive of pip with its bytecode.
+ENVIRONMENT = """
+set -e
+python3 -m venv --without-pip /opt/corral
+cd /opt/corral
+tar -C lib/python3*/site-packages -xf -
+printf '#!/bin/sh\\nexec /opt/corral/bin/python3 -P -m pip "$@"\\n' > bin/pip
+chmod +x bin/pip
 """
 
 
@@ -194,6 +205,16 @@ class Machines:
         done = self.operator("ssh", "-F", self.config, name, script)
         assert done.returncode == 0, f"{name}: {script}:\n{done.stdout}{done.stderr}"
         return done.stdout
+
+    def provide_pip(self) -> None:
+        """Gives each machine an empty virtual environment with the pip of these tests, if they have one. Otherwise the
+        installation of corral makes it, which takes several seconds of a processor. test_ssh.py covers that."""
+        if (pip := find_spec("pip")) is None:
+            return
+        archive = subprocess.check_output(["tar", "-C", Path(str(pip.origin)).parents[1], "-cf", "-", "pip"])
+        for name in self.names:
+            command = [*self.as_operator, "ssh", "-F", str(self.config), name, ENVIRONMENT]
+            subprocess.run(command, input=archive, timeout=600, check=True)
 
     def close(self) -> None:
         self._stack.close()

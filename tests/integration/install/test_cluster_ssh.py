@@ -61,6 +61,7 @@ def site(tmp_path_factory):
         devices = [stack.enter_context(machines.loop_device(directory / f"{number}.img")) for number in (1, 2)]
         here = Machines(directory, NAMES, *(Path(each).name for each in devices), managed=True)
         stack.callback(here.close)
+        here.provide_pip()
         hosts = {name: [here.network.host(node)] for node, name in enumerate(NAMES, 1)}
         for name in NAMES:
             here.run(name, proxmox.disguise(hosts) + LIBVIRT)

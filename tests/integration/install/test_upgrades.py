@@ -158,6 +158,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     with machines.loop_device(directory / "disk.img", 1 << 30) as device:
         here = Machines(directory, NAMES, Path(device).name, managed=True)
         try:
+            here.provide_pip()
             made = Cluster(directory, here)
             each = [f"--ssh={name}" for name in NAMES]
             done = made.corral("init", "home", *each, "--device", device, "--mount", PLACE, "--detect=5")
