@@ -2,7 +2,7 @@
 
 On an installed node, this file runs alone until SIGTERM. It creates the file `ready` in WORK when they have begun:
 
-    python checking.py WORK MOUNT [--guest] [--standby] [--postgres DIRECTORY]
+    python checking.py WORK MOUNT [--guest] [--standby] [--postgres DIRECTORY] [--slowdown FACTOR]
 """
 
 import argparse
@@ -58,7 +58,7 @@ def repeated(name: str, work: Callable[..., Iterator[None]], *arguments: Any) ->
     print(f"  {name}: {steps.value} steps without an error", flush=True)
 
 
-def probe(path: Path, longest: Any) -> Iterator[None]:
+def probe(path: Path, longest: Any, slowdown: int = 1) -> Iterator[None]:
     with path.open("wb", 0) as file:
         while True:
             began = time.monotonic()
@@ -66,7 +66,7 @@ def probe(path: Path, longest: Any) -> Iterator[None]:
             with longest.get_lock():
                 longest.value = max(longest.value, time.monotonic() - began)
             yield
-            time.sleep(0.01)
+            time.sleep(0.01 * slowdown)
 
 
 def command(argv: list[str]) -> Iterator[None]:
@@ -141,7 +141,7 @@ def many_files(directory: Path, known: int, opened: int) -> Iterator[None]:
 
 
 @contextmanager
-def running_guest(work: Path, image: Path) -> Iterator[None]:
+def running_guest(work: Path, image: Path, slowdown: int = 1) -> Iterator[None]:
     """Runs the guest of `corral demo --vm`, and compares its flushed blocks with the image afterwards. Its other files
     are in the local directory `work`."""
     found = parts.find()
@@ -151,7 +151,7 @@ def running_guest(work: Path, image: Path) -> Iterator[None]:
     reports = guest.Reports(work / "guest.log")
     with closing(Qemu(work, 1, list, found.kernel, str(image), reports)) as qemu:
         qemu.connect()
-        qemu.tell_guest("write")
+        qemu.tell_guest(f"write {slowdown}")
         qemu.wait("the first block", reports.flushed)
         yield
         before = reports.flushed()
@@ -166,7 +166,7 @@ def running_guest(work: Path, image: Path) -> Iterator[None]:
 
 
 @contextmanager
-def running_postgres(work: Path, data: Path, programs: Path) -> Iterator[None]:
+def running_postgres(work: Path, data: Path, programs: Path, slowdown: int = 1) -> Iterator[None]:
     """Runs a server under pgbench, with its log in the local directory `work`. It runs as the user nobody, because it
     refuses root."""
     sockets = work / "postgres"
@@ -185,7 +185,8 @@ def running_postgres(work: Path, data: Path, programs: Path) -> Iterator[None]:
     run("pg_ctl", "start", "-D", data, "-l", log, "-o", f"-k {sockets} -c listen_addresses= -c checkpoint_timeout=30")
     try:
         run("pgbench", "-h", sockets, "-i", "-q", "postgres")
-        with repeated("pgbench", command, argv("pgbench", "-h", sockets, "-c", 4, "-R", 30, "-T", 5, "postgres")):
+        pgbench = argv("pgbench", "-h", sockets, "-c", 4, "-R", 30 / slowdown, "-T", 5, "postgres")
+        with repeated("pgbench", command, pgbench):
             yield
     finally:
         run("pg_ctl", "stop", "-D", data, "-t", END_SECONDS)
@@ -201,16 +202,17 @@ def main() -> None:
     parser.add_argument("--guest", action="store_true", help="run the guest of the demo")
     parser.add_argument("--standby", action="store_true", help="try to lock the image of a guest on another node")
     parser.add_argument("--postgres", type=Path, help="the directory with the programs of PostgreSQL")
+    parser.add_argument("--slowdown", type=int, default=1, help="multiply the pauses of the writers by this factor")
     arguments = parser.parse_args()
-    work, mount, longest = arguments.work, arguments.mount, forks.Value("d")
+    work, mount, slowdown, longest = arguments.work, arguments.mount, arguments.slowdown, forks.Value("d")
     with ExitStack() as stack:
         if arguments.guest:
-            stack.enter_context(running_guest(work, mount / IMAGE))
+            stack.enter_context(running_guest(work, mount / IMAGE, slowdown))
         if arguments.standby:
             stack.enter_context(repeated("the standby", standby, mount / IMAGE))
         if arguments.postgres:
-            stack.enter_context(running_postgres(work, mount / "postgres", arguments.postgres))
-        stack.enter_context(repeated("the probe", probe, mount / f"probe-{socket.gethostname()}", longest))
+            stack.enter_context(running_postgres(work, mount / "postgres", arguments.postgres, slowdown))
+        stack.enter_context(repeated("the probe", probe, mount / f"probe-{socket.gethostname()}", longest, slowdown))
         signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
         (work / "ready").touch()
         signal.sigwait([signal.SIGTERM])

@@ -1,7 +1,7 @@
 """A local cluster whose nodes run a release or this version, and programs that keep it busy."""
 
 import json
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
@@ -67,9 +67,11 @@ class Load:
         *whole, _ = self._record.read_text().split("\n")
         return [(number, text) for its_kind, number, text in map(json.loads, whole) if its_kind == kind]
 
-    def wait_for_progress(self) -> None:
-        for kind, wanted in [(kind, len(self.noted(kind)) + TURNS) for kind in self._kinds]:
-            until(partial(self._has_noted, kind, wanted), f"{wanted} results of the kind {kind} in {self._record}")
+    @staticmethod
+    def wait_for_progress(loads: Iterable["Load"]) -> None:
+        goals = [(load, kind, len(load.noted(kind)) + TURNS) for load in loads for kind in load._kinds]
+        for load, kind, wanted in goals:
+            until(partial(load._has_noted, kind, wanted), f"{wanted} results of the kind {kind} in {load._record}")
 
     def _has_noted(self, kind: str, wanted: int) -> bool:
         assert self._process.poll() is None, self._process.communicate()[1]

@@ -1,6 +1,5 @@
 """Programs on the other nodes use locks, files, groups and events without a fault while each node is upgraded."""
 
-from collections.abc import Iterable
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -25,17 +24,13 @@ def upgrade(cluster: Cluster) -> list[Load]:
             stack.callback(loads[-1].kill)
             return loads[-1]
 
-        def progress(running: Iterable[Load]) -> None:
-            for load in running:
-                load.wait_for_progress()
-
         running = {node: start(node) for node in NODES}
-        progress(running.values())
+        Load.wait_for_progress(running.values())
         for node in NODES:
             running[node].finish()
             cluster.upgrade(node)
             running[node] = start(node)
-            progress(running.values())
+            Load.wait_for_progress(running.values())
         for load in running.values():
             load.finish()
     return loads

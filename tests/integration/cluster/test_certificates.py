@@ -23,6 +23,8 @@ from tests.support.real.worlds import Recorder
 
 pytestmark = pytest.mark.slow
 
+REST_SECONDS = 0.5  # Six applications keep the mounts in use, and leave the processors to the commands.
+
 # A rotation that is killed when it has printed that text.
 KILLED = """
 import os, sys
@@ -75,7 +77,7 @@ def processes_of(mounted):
 def test_certificates_change_under_load_without_a_restart(mounted, tmp_path):
     before, first = processes_of(mounted), shown(mounted)
     stolen = shutil.copytree(mounted.layout.pki, tmp_path / "stolen")
-    with mounted.work() as work:
+    with mounted.work(rest=REST_SECONDS) as work:
         views = mounted.ask(1, "statistics")["views"]
         cert(mounted, "renew")
         assert not {each["serial"] for each in first["nodes"]} & {each["serial"] for each in shown(mounted)["nodes"]}
@@ -159,7 +161,7 @@ def test_a_token_admits_one_node_in_time(mounted):
     ):
         assert reason in join(mounted, wrong).stderr
     assert mounted.layout.load().version == version
-    with mounted.work() as work:
+    with mounted.work(rest=REST_SECONDS) as work:
         joined = join(mounted, token)
         assert "node 4 (delta) is a member" in joined.stdout, joined.stderr
         mounted.cluster.follow(mounted.layout.load())

@@ -53,7 +53,7 @@ with open("/run/rounds", "a", buffering=1) as rounds:
         os.fsync(file)
         open(f"{PLACE}/{{name}}.by-path", "w").close()
         print(file=rounds)
-        time.sleep(0.2)
+        time.sleep(0.5)
 """
 
 
@@ -82,7 +82,7 @@ class Cluster:
     @contextmanager
     def checking(self, name: str, options: str) -> Iterator[None]:
         """Runs programs that check their data on that machine. None of them may get an error."""
-        command = f"/opt/corral/bin/python {self.copy(CHECKING, name)} /tmp/work {PLACE} {options}"
+        command = f"/opt/corral/bin/python {self.copy(CHECKING, name)} /tmp/work {PLACE} --slowdown 6 {options}"
         self.run(name, f"mkdir -m 755 /tmp/work; systemd-run --unit=checking -p KillMode=mixed {command}")
         while self.state(name, "checking") == "active" and not self.run(name, "find /tmp/work -name ready"):
             time.sleep(1)
@@ -97,8 +97,7 @@ class Cluster:
 
     def goes_on(self, *names: str) -> None:
         """The writers complete further rounds, and have kept their locks."""
-        for name in names:
-            enough = self._rounds(name) + 2
+        for name, enough in [(name, self._rounds(name) + 2) for name in names]:
             until(lambda name=name, enough=enough: self._rounds(name) >= enough, f"the writer of {name}")
             other = NAMES[NAMES.index(name) - 1]
             assert self.run(other, f"flock --nonblock {PLACE}/{name} true; echo $?") == "1\n"

@@ -12,6 +12,8 @@
     append DIR NAME SECONDS       appends records to one shared log
     steady DIR NAME SOCKET        does both in turn, and adds to a counter under a lock of that corrald, until SIGTERM
 
+`counters` and `append` take the seconds of a rest after each change as a further argument.
+
 Each acknowledged change is printed *after* the fsync that makes it durable. At its end a worker prints `done` with a
 count, or `stopped` with the reason.
 """
@@ -52,13 +54,15 @@ async def begin(files: AnyFiles, directory: str) -> int:
     return COUNTERS
 
 
-async def counters(files: AnyFiles, directory: str, name: str, seconds: float) -> int:
+async def counters(files: AnyFiles, directory: str, name: str, seconds: float, rest_seconds: float = 0) -> int:
     end = time.monotonic() + seconds
     turn = first = sum(name.encode())
     while time.monotonic() < end:
         number = turn % COUNTERS
         turn += 1
         await increment(files, directory, number, flock=True)
+        if rest_seconds:
+            await asyncio.sleep(rest_seconds)
     return turn - first
 
 
@@ -72,13 +76,15 @@ async def increment(files: AnyFiles, directory: str, number: int, *, flock: bool
         report("counter", number, value + 1)
 
 
-async def append(files: AnyFiles, directory: str, name: str, seconds: float) -> int:
+async def append(files: AnyFiles, directory: str, name: str, seconds: float, rest_seconds: float = 0) -> int:
     end = time.monotonic() + seconds
     number = 0
     async with files.open(f"{directory}/log", os.O_WRONLY | os.O_APPEND) as log:
         while time.monotonic() < end:
             number += 1
             await append_record(log, name, number)
+            if rest_seconds:
+                await asyncio.sleep(rest_seconds)
     return number
 
 
@@ -152,9 +158,9 @@ async def work(files: AnyFiles, job: str, rest: list[str]) -> int:
     if job == "compare":
         return await compare(here, rest[0], files, rest[1])
     if job == "counters":
-        return await counters(files, rest[0], rest[1], float(rest[2]))
+        return await counters(files, rest[0], rest[1], *map(float, rest[2:]))
     if job == "append":
-        return await append(files, rest[0], rest[1], float(rest[2]))
+        return await append(files, rest[0], rest[1], *map(float, rest[2:]))
     if job == "steady":
         return await steady(files, rest[0], rest[1], rest[2])
     raise OSError(f"{job} is not a job")

@@ -3,11 +3,13 @@
 The guest takes one command in each line of its second serial port, and reports there:
 
     (after its boot)    ready
-    write               flushed N       for N = 0, 1, ..., when block N is written and the disk has answered a flush
+    write [PAUSE]       flushed N       for N = 0, 1, ..., when block N is written and the disk has answered a flush
     read COUNT          read N MD5      for each block below COUNT
     discard             discarded
     off                 (it switches itself off)
     (after an error)    failed WHAT
+
+PAUSE is the time between two blocks in tenths of a second, by default 1.
 
 With `address=IP` on the command line of its kernel, it announces that address by ARP every second. Each boot has
 another MAC address for that.
@@ -53,7 +55,7 @@ while read -r command count; do
                 fail "to write block $n"
             say "flushed $n"
             n=$((n + 1))
-            usleep 100000
+            usleep $((${{count:-1}} * 100000))
         done
         fail "to go on, because its disk is full";;
     read)
