@@ -74,6 +74,14 @@ def processes_of(mounted):
     return [(mounted.cluster.corrald(node), mounted.cluster.participants(node)) for node in (1, 2, 3)]
 
 
+@pytest.mark.parametrize("page", ["certificates.md", "join.md"])
+def test_the_commands_of_the_guide(page, tmp_path):
+    try:
+        run_page(page, tmp_path)
+    finally:
+        give_up(tmp_path / "corral-local")
+
+
 def test_certificates_change_under_load_without_a_restart(mounted, tmp_path):
     before, first = processes_of(mounted), shown(mounted)
     stolen = shutil.copytree(mounted.layout.pki, tmp_path / "stolen")
@@ -228,11 +236,3 @@ def test_a_caller_without_tls_and_without_a_token_is_disconnected(mounted):
     with socket.create_connection((host, int(port)), timeout=30) as caller:
         caller.sendall(b"corral join 1 ../../../../etc/")
         assert (caller.recv(9), caller.recv(9)) == (b"-", b"")
-
-
-@pytest.mark.parametrize("page", ["certificates.md", "join.md"])
-def test_the_commands_of_the_guide(page, tmp_path):
-    try:
-        run_page(page, tmp_path)
-    finally:
-        give_up(tmp_path / "corral-local")

@@ -83,19 +83,6 @@ def connects(block: Block) -> bool:
     return any(sign in block.code for sign in ("connect()", "open_filesystem(", "corral://", '"corral"'))
 
 
-@pytest.mark.parametrize("block", [b for b in blocks("python") if connects(b)], ids=lambda b: b.name)
-def test_examples_that_connect(block: Block, socket: str, tmp_path: Path) -> None:
-    (tmp_path / "try").symlink_to(Path(socket).parents[1])
-    run_block(block, tmp_path, CORRAL_SOCKET=socket)
-
-
-def test_numbers_of_the_first_example_come_once(socket: str, tmp_path: Path) -> None:
-    (example,) = [b for b in blocks("python") if b.name.startswith("getting-started.md") and '"number"' in b.code]
-    sockets = [socket, socket.replace("node1", "node2")] * 2
-    numbers = [run([sys.executable, "-c", example.code], tmp_path, CORRAL_SOCKET=each) for each in sockets]
-    assert sorted(set(numbers), key=lambda line: int(line.split()[1])) == numbers
-
-
 @pytest.mark.parametrize("block", [b for b in blocks("python") if not connects(b)], ids=lambda b: b.name)
 def test_examples_that_stand_alone(block: Block, tmp_path: Path) -> None:
     run_block(block, tmp_path)
@@ -111,3 +98,16 @@ def test_the_first_steps(tmp_path: Path) -> None:
     finally:
         give_up(tmp_path / "try")
     assert not [line for line in Path("/proc/self/mounts").read_text().splitlines() if str(tmp_path) in line]
+
+
+@pytest.mark.parametrize("block", [b for b in blocks("python") if connects(b)], ids=lambda b: b.name)
+def test_examples_that_connect(block: Block, socket: str, tmp_path: Path) -> None:
+    (tmp_path / "try").symlink_to(Path(socket).parents[1])
+    run_block(block, tmp_path, CORRAL_SOCKET=socket)
+
+
+def test_numbers_of_the_first_example_come_once(socket: str, tmp_path: Path) -> None:
+    (example,) = [b for b in blocks("python") if b.name.startswith("getting-started.md") and '"number"' in b.code]
+    sockets = [socket, socket.replace("node1", "node2")] * 2
+    numbers = [run([sys.executable, "-c", example.code], tmp_path, CORRAL_SOCKET=each) for each in sockets]
+    assert sorted(set(numbers), key=lambda line: int(line.split()[1])) == numbers

@@ -37,6 +37,7 @@ def corral(*arguments: str) -> str:
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
+    """Its tests come last, so that it does not run beside the others."""
     if WHY:
         pytest.skip(WHY)
     directory = tmp_path_factory.mktemp("over") / "cluster"
@@ -64,52 +65,6 @@ def daemon(cluster: LocalCluster, node: int) -> processes.ProcessId:
     found = Underlay.of(cluster.layout.underlay, cluster.config).daemon(node)
     assert found is not None
     return found
-
-
-def test_a_killed_corrald_is_fenced_and_returns(cluster: LocalCluster) -> None:
-    cluster.kill(3)
-    until("the others to go on without node 3", lambda: members(cluster, 1) == [1, 2])
-    cluster.start(3)
-    until("node 3 to return", lambda: members(cluster, 1) == [1, 2, 3])
-
-
-def test_a_node_whose_corosync_hangs_is_fenced_and_returns(cluster: LocalCluster) -> None:
-    """Its corrald runs and knows of nothing, so only the fence ends it."""
-    victim = cluster.corrald(2)
-    assert victim is not None
-    paused = daemon(cluster, 2)
-    processes.send(paused, signal.SIGSTOP)
-    until("the others to go on without node 2", lambda: members(cluster, 1) == [1, 3])
-    assert not processes.is_alive(victim)
-    processes.send(paused, signal.SIGCONT)
-    cluster.start(2)
-    until("node 2 to return", lambda: members(cluster, 1) == [1, 2, 3])
-
-
-def test_a_corosync_that_has_ended_is_named_in_the_status(cluster: LocalCluster) -> None:
-    processes.send(daemon(cluster, 1), signal.SIGKILL)
-    until("the others to go on without node 1", lambda: members(cluster, 2) == [2, 3])
-    cluster.start(1)  # starts corosync, too
-    until("node 1 to return", lambda: members(cluster, 2) == [1, 2, 3])
-
-
-@pytest.mark.skipif(why_no_fuse() is not None, reason=str(why_no_fuse()))
-def test_a_daemon_does_not_keep_a_filesystem_in_use_that_is_unmounted(cluster: LocalCluster, tmp_path: Path) -> None:
-    """It runs in a mount namespace that begins with a copy of every mount."""
-    for mountpoint in mountpoint_in(tmp_path):
-        server = Server(mountpoint)
-        processes.send(daemon(cluster, 1), signal.SIGKILL)
-        until("the others to go on without node 1", lambda: members(cluster, 2) == [2, 3])
-        cluster.start(1)
-        server.unmount()
-    until("node 1 to return", lambda: members(cluster, 2) == [1, 2, 3])
-
-
-def test_the_states_of_nodes_are_listed(cluster: LocalCluster) -> None:
-    socket = str(cluster.files(1).socket)
-    listed = json.loads(corral("--socket", socket, "cman", "nodes", "--json"))
-    assert listed["provider"] == "corosync"
-    assert [node["state"] for node in listed["nodes"]] == ["UP"] * 3
 
 
 def test_a_node_is_added_without_a_stop(tmp_path: Path) -> None:
@@ -212,3 +167,49 @@ def test_no_namespace_is_left(tmp_path: Path) -> None:
     corral("down", "--dir", str(tmp_path / "one"))
     left = {path.name for path in set(Path("/run/netns").iterdir()) - before}
     assert not any(name.startswith(Underlay.of(tmp_path, Layout(tmp_path / "one").load()).name) for name in left)
+
+
+def test_a_killed_corrald_is_fenced_and_returns(cluster: LocalCluster) -> None:
+    cluster.kill(3)
+    until("the others to go on without node 3", lambda: members(cluster, 1) == [1, 2])
+    cluster.start(3)
+    until("node 3 to return", lambda: members(cluster, 1) == [1, 2, 3])
+
+
+def test_a_node_whose_corosync_hangs_is_fenced_and_returns(cluster: LocalCluster) -> None:
+    """Its corrald runs and knows of nothing, so only the fence ends it."""
+    victim = cluster.corrald(2)
+    assert victim is not None
+    paused = daemon(cluster, 2)
+    processes.send(paused, signal.SIGSTOP)
+    until("the others to go on without node 2", lambda: members(cluster, 1) == [1, 3])
+    assert not processes.is_alive(victim)
+    processes.send(paused, signal.SIGCONT)
+    cluster.start(2)
+    until("node 2 to return", lambda: members(cluster, 1) == [1, 2, 3])
+
+
+def test_a_corosync_that_has_ended_is_named_in_the_status(cluster: LocalCluster) -> None:
+    processes.send(daemon(cluster, 1), signal.SIGKILL)
+    until("the others to go on without node 1", lambda: members(cluster, 2) == [2, 3])
+    cluster.start(1)  # starts corosync, too
+    until("node 1 to return", lambda: members(cluster, 2) == [1, 2, 3])
+
+
+@pytest.mark.skipif(why_no_fuse() is not None, reason=str(why_no_fuse()))
+def test_a_daemon_does_not_keep_a_filesystem_in_use_that_is_unmounted(cluster: LocalCluster, tmp_path: Path) -> None:
+    """It runs in a mount namespace that begins with a copy of every mount."""
+    for mountpoint in mountpoint_in(tmp_path):
+        server = Server(mountpoint)
+        processes.send(daemon(cluster, 1), signal.SIGKILL)
+        until("the others to go on without node 1", lambda: members(cluster, 2) == [2, 3])
+        cluster.start(1)
+        server.unmount()
+    until("node 1 to return", lambda: members(cluster, 2) == [1, 2, 3])
+
+
+def test_the_states_of_nodes_are_listed(cluster: LocalCluster) -> None:
+    socket = str(cluster.files(1).socket)
+    listed = json.loads(corral("--socket", socket, "cman", "nodes", "--json"))
+    assert listed["provider"] == "corosync"
+    assert [node["state"] for node in listed["nodes"]] == ["UP"] * 3

@@ -23,15 +23,25 @@ WAITS = "await asyncio.sleep(1000)"
 BLOCKS = "import time; time.sleep(1000)"
 
 
-@pytest.fixture
-def nodes(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Nodes]:
-    """The parameter is the time in seconds until a silent node has failed; a slow program has five times as long."""
-    nodes = Nodes(tmp_path / "c", getattr(request, "param", 0.5))
+def started(root: Path, detect: float) -> Iterator[Nodes]:
+    """`detect` is the time in seconds until a silent node has failed; a slow program has five times as long."""
+    nodes = Nodes(root, detect)
     try:
         nodes.start()
         yield nodes
     finally:
         nodes.end()
+
+
+@pytest.fixture
+def nodes(tmp_path: Path) -> Iterator[Nodes]:
+    yield from started(tmp_path / "c", 0.5)
+
+
+@pytest.fixture(scope="module")
+def calm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Nodes]:
+    """The tests that wait for no failure share this cluster. Each has groups and channels of its own."""
+    yield from started(tmp_path_factory.mktemp("calm") / "c", 5)
 
 
 async def until_left(group: Any, reason: str) -> GroupChange:
@@ -164,10 +174,9 @@ async def read(group: Any) -> None:
         pass
 
 
-@pytest.mark.parametrize("nodes", [5.0], indirect=True, ids=["patient"])
-def test_limits_are_named_and_cost_only_the_caller(nodes: Nodes) -> None:
+def test_limits_are_named_and_cost_only_the_caller(calm: Nodes) -> None:
     async def main() -> None:
-        async with nodes.connect(1) as cluster, nodes.connect(1) as greedy:
+        async with calm.connect(1) as cluster, calm.connect(1) as greedy:
             group = await cluster.group("limits")
             with pytest.raises(corral.ClusterError, match="64 bytes"):
                 await cluster.group("g" * 65)
@@ -239,8 +248,8 @@ def test_a_long_wait_for_a_lock_is_an_event(nodes: Nodes) -> None:
     run(main())
 
 
-def test_the_command_line(nodes: Nodes) -> None:
-    command = [sys.executable, "-m", "corral.cli.main", "--socket", str(nodes.layout.node(1).socket)]
+def test_the_command_line(calm: Nodes) -> None:
+    command = [sys.executable, "-m", "corral.cli.main", "--socket", str(calm.layout.node(1).socket)]
 
     def call(*arguments: str, text: str | None = None) -> str:
         done = subprocess.run([*command, *arguments], input=text, capture_output=True, text=True, timeout=SECONDS)
@@ -268,8 +277,8 @@ def test_the_command_line(nodes: Nodes) -> None:
     assert "news" in call("event", "channels")
 
 
-def test_the_command_line_names_what_is_wrong(nodes: Nodes) -> None:
-    command = [sys.executable, "-m", "corral.cli.main", "--socket", str(nodes.layout.node(1).socket)]
+def test_the_command_line_names_what_is_wrong(calm: Nodes) -> None:
+    command = [sys.executable, "-m", "corral.cli.main", "--socket", str(calm.layout.node(1).socket)]
 
     def refusal(*arguments: str | bytes, text: bytes | None = None) -> str:
         given: Any = {"stdin": subprocess.DEVNULL} if text is None else {"input": text}
@@ -290,8 +299,8 @@ def test_the_command_line_names_what_is_wrong(nodes: Nodes) -> None:
     assert f"more than {MESSAGE_MAX} bytes" in refusal("group", "join", "g", "--quiet", text=large + b"xx")
 
 
-def test_the_command_line_sends_bytes_and_reads_any_standard_input(nodes: Nodes, tmp_path: Path) -> None:
-    command = [sys.executable, "-m", "corral.cli.main", "--socket", str(nodes.layout.node(1).socket), "group", "send"]
+def test_the_command_line_sends_bytes_and_reads_any_standard_input(calm: Nodes, tmp_path: Path) -> None:
+    command = [sys.executable, "-m", "corral.cli.main", "--socket", str(calm.layout.node(1).socket), "group", "send"]
     lines = tmp_path / "lines"
     lines.write_bytes(b"from a file")
 
@@ -300,7 +309,7 @@ def test_the_command_line_sends_bytes_and_reads_any_standard_input(nodes: Nodes,
             subprocess.run([*command, "bytes", *message], stdin=stdin, check=True, timeout=SECONDS)
 
     async def main() -> None:
-        async with nodes.connect(1) as one, await one.group("bytes") as group:
+        async with calm.connect(1) as one, await one.group("bytes") as group:
             await asyncio.to_thread(send, "/dev/null", b"\xff")
             for source in ("/dev/null", lines):
                 await asyncio.to_thread(send, source)

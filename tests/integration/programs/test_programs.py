@@ -9,6 +9,7 @@ import subprocess
 import sys
 import time
 import zipfile
+from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
@@ -20,10 +21,18 @@ from corral.api.dlm import CONVERT, EX, NL, PERSISTENT, PR, VALBLK, Completion, 
 from corral.localcluster.cluster import LocalCluster
 from corral.mount import processes
 from tests.integration.commands import Local, command, local
+from tests.integration.localdisk import local_cluster
 
 pytestmark = pytest.mark.slow
 
 __all__ = ["local"]  # a fixture
+
+
+@pytest.fixture(scope="module")
+def calm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Local]:
+    """The tests in which no node fails share this cluster. Each has lockspaces and disks of its own."""
+    with local_cluster(tmp_path_factory.mktemp("calm") / "c", "--detect=5", nodes=3) as layout:
+        yield Local(layout.root)
 
 
 def test_a_lock_passes_from_a_killed_node_to_a_waiter_with_a_larger_token(local: Local) -> None:
@@ -49,11 +58,11 @@ def test_a_lock_passes_from_a_killed_node_to_a_waiter_with_a_larger_token(local:
     assert local.wait(1, [1, 2])["quorate"]
 
 
-def test_a_lock_that_threads_keep_goes_to_another_node_and_ends_in_good_order(local: Local) -> None:
-    with sync.connect(local.socket(1)) as one:
+def test_a_lock_that_threads_keep_goes_to_another_node_and_ends_in_good_order(calm: Local) -> None:
+    with sync.connect(calm.socket(1)) as one:
         other = one.lockspace("kept")
         keeper = other.lock("a", NL)
-        with sync.connect(local.socket(2)) as two:
+        with sync.connect(calm.socket(2)) as two:
             space = two.lockspace("kept")
             with space.lock("a", keep=True) as first:
                 token = first.token
@@ -87,9 +96,9 @@ def test_a_program_sees_its_host_and_is_missed_when_its_status_is_not_renewed(lo
         assert [(each.node, each.proof) for each in one.fences()][-1:] == [(3, "killed")]
 
 
-def test_a_lockspace_has_one_length_of_value_blocks_on_all_nodes(local: Local) -> None:
+def test_a_lockspace_has_one_length_of_value_blocks_on_all_nodes(calm: Local) -> None:
     async def story() -> None:
-        async with corral.connect(local.socket(1)) as one, corral.connect(local.socket(2)) as two:
+        async with corral.connect(calm.socket(1)) as one, corral.connect(calm.socket(2)) as two:
             space = await one.lockspace("sizes", value_size=64)
             with pytest.raises(corral.ClusterError, match="64 bytes on node 1, not 32"):
                 await two.lockspace("sizes")
@@ -144,11 +153,11 @@ def test_who_holds_and_who_waits_is_seen_from_outside_and_what_the_dead_left_is_
         assert mistyped.stderr == "corral: there is no lockspace 'sene'; there are: seen\n"  # still
 
 
-def test_an_operator_releases_the_lockspace_of_programs_that_have_ended(local: Local) -> None:
+def test_an_operator_releases_the_lockspace_of_programs_that_have_ended(calm: Local) -> None:
     def release(*options: str) -> "subprocess.CompletedProcess[str]":
-        return command("--socket", local.socket(1), "dlm", "release", "left", *options, check=False)
+        return command("--socket", calm.socket(1), "dlm", "release", "left", *options, check=False)
 
-    with sync.connect(local.socket(1)) as one, sync.connect(local.socket(2)) as two:
+    with sync.connect(calm.socket(1)) as one, sync.connect(calm.socket(2)) as two:
         two.lockspace("left", value_size=64)
         missing = release()
         assert missing.returncode == 1
@@ -164,12 +173,12 @@ def test_an_operator_releases_the_lockspace_of_programs_that_have_ended(local: L
     assert "no program has opened" in release().stderr
 
 
-def test_a_lockspace_is_made_once_and_released_when_unused_or_by_force(local: Local) -> None:
+def test_a_lockspace_is_made_once_and_released_when_unused_or_by_force(calm: Local) -> None:
     async def story() -> None:
         async with (
-            corral.connect(local.socket(1)) as one,
-            corral.connect(local.socket(1)) as same,
-            corral.connect(local.socket(2)) as two,
+            corral.connect(calm.socket(1)) as one,
+            corral.connect(calm.socket(1)) as same,
+            corral.connect(calm.socket(2)) as two,
             asyncio.timeout(60),
         ):
             space = await one.lockspace("once", exclusive=True)
@@ -248,11 +257,11 @@ def test_a_client_too_busy_to_hear_of_its_loss_counts_on_its_lock_no_longer_than
         holder.communicate()
 
 
-def test_long_values_go_in_as_many_messages_as_they_need(local: Local) -> None:
+def test_long_values_go_in_as_many_messages_as_they_need(calm: Local) -> None:
     count, size = 1100, 4096  # more bytes than a message may have, both ways
 
     async def story() -> None:
-        async with corral.connect(local.socket(1)) as cluster:
+        async with corral.connect(calm.socket(1)) as cluster:
             space = await cluster.lockspace("long", value_size=size)
             answers: asyncio.Queue[Completion] = asyncio.Queue()
 
@@ -272,12 +281,12 @@ def test_long_values_go_in_as_many_messages_as_they_need(local: Local) -> None:
     asyncio.run(asyncio.wait_for(story(), 60))
 
 
-def test_threads_reach_the_files_of_the_cluster_without_a_mount(local: Local) -> None:
-    disk = local.directory / "disk.img"
+def test_threads_reach_the_files_of_the_cluster_without_a_mount(calm: Local) -> None:
+    disk = calm.directory / "disk.img"
     with disk.open("wb") as image:
         image.truncate(128 << 20)
     command("gfs", "mkfs", str(disk), "--table=local:home", "--journals=3", "--yes")
-    with sync.open_filesystem(disk, local.socket(1)) as here, sync.open_filesystem(disk, local.socket(2)) as there:
+    with sync.open_filesystem(disk, calm.socket(1)) as here, sync.open_filesystem(disk, calm.socket(2)) as there:
         here.mkdir("reports")
         with here.open("reports/today", os.O_RDWR | os.O_CREAT) as file:
             file.pwrite(b"written by node 1", 0)
@@ -303,11 +312,11 @@ def test_threads_reach_the_files_of_the_cluster_without_a_mount(local: Local) ->
             assert json.load(text) == {"lamp": 3}
             assert zipfile.ZipFile(packed).read("orders").startswith(b"item,count")
         forgetful = "import corral, sys; corral.sync.open_filesystem(*sys.argv[1:]).open('last', 'w').write('words')"
-        subprocess.run([sys.executable, "-c", forgetful, disk, local.socket(3)], check=True)
+        subprocess.run([sys.executable, "-c", forgetful, disk, calm.socket(3)], check=True)
         assert there.read("last") == b"words"
 
         async def without_a_block() -> None:
-            files = await corral.open_filesystem(disk, local.socket(3))
+            files = await corral.open_filesystem(disk, calm.socket(3))
             async with files.open("last", "a") as text:
                 await text.write(" more")
             one, two = await files.open("last"), await files.open("last")
@@ -348,15 +357,15 @@ asyncio.run(main())
 """
 
 
-def test_a_program_that_is_interrupted_while_it_opens_or_closes_files_loses_nothing(local: Local) -> None:
+def test_a_program_that_is_interrupted_while_it_opens_or_closes_files_loses_nothing(calm: Local) -> None:
     """corrald killed it, because it had left without unmounting."""
-    disk = local.directory / "impatient.img"
+    disk = calm.directory / "impatient.img"
     with disk.open("wb") as image:
         image.truncate(128 << 20)
     command("gfs", "mkfs", str(disk), "--table=local:impatient", "--journals=1", "--yes")
-    program = [sys.executable, "-c", IMPATIENT, disk, local.socket(1)]
+    program = [sys.executable, "-c", IMPATIENT, disk, calm.socket(1)]
     assert subprocess.run(program, stdout=subprocess.PIPE, check=True, timeout=60).stdout == b"in time\n"
-    with sync.open_filesystem(disk, local.socket(2)) as files:
+    with sync.open_filesystem(disk, calm.socket(2)) as files:
         assert files.stat("large").size == 20 << 20
 
 
@@ -425,7 +434,7 @@ def test_a_program_whose_write_hangs_stays_on_the_list_of_its_node(tmp_path: Pat
         LocalCluster(local.layout, local.layout.load(), lambda _: None).abandon()
 
 
-def test_a_fork_of_a_holder_holds_nothing(local: Local) -> None:
+def test_a_fork_of_a_holder_holds_nothing(calm: Local) -> None:
     """It may live longer, as workers of `multiprocessing` do; and it leaves the bodies that it was made in."""
     script = (
         "import corral, os, sys, time\n"
@@ -444,11 +453,11 @@ def test_a_fork_of_a_holder_holds_nothing(local: Local) -> None:
         "        print(left, held.valid, stays, flush=True)\n"
         "    time.sleep(600)\n"  # longer than the other node waits for the lock
     )
-    holder = subprocess.Popen([sys.executable, "-c", script, local.socket(1)], stdout=subprocess.PIPE)
+    holder = subprocess.Popen([sys.executable, "-c", script, calm.socket(1)], stdout=subprocess.PIPE)
     fork = 0
 
     async def take() -> None:
-        async with corral.connect(local.socket(2)) as cluster:
+        async with corral.connect(calm.socket(2)) as cluster:
             space = await cluster.lockspace("s")
             with pytest.raises(corral.WouldBlock):
                 await space.lock("a", wait=False)
