@@ -21,12 +21,13 @@ PLACE: Final = Path("/run/data")  # Every host has the datastore here.
 DEADLINE: Final = Path("/run/watchdog")
 MEMORY: Final = 1 << 30
 FIRST_PORT: Final = 16500
-# Only the directories with the state of libvirt and of the service outlast the host.
+# Only the directories with caches and with the state of libvirt and of the service outlast the host.
 FILES: Final = """
 hostname "node$1"
 mount -t tmpfs none /run
 cp -a /etc /run/etc && mount --bind /run/etc /etc
-for each in /var/lib /var/log /var/cache; do mount -t tmpfs none $each; done
+for each in /var/lib /var/log; do mount -t tmpfs none $each; done
+mkdir -p "host$1/cache" && mount --bind "host$1/cache" /var/cache
 mkdir -p "host$1/libvirt" "host$1/state" "host$1/guests" /etc/libvirt /var/lib/libvirt /var/lib/corral-guests
 mount --bind "host$1/state" /var/lib/libvirt
 mount --bind "host$1/libvirt" /etc/libvirt && mount --bind "host$1/guests" /var/lib/corral-guests
