@@ -27,6 +27,7 @@ pytestmark = [
 ]
 MARKUP = "<img src=x onerror=alert(1)>"
 NAMES = (MARKUP, "\"quotes' & line\nbreak", "\u202eright to left")
+no_node_fails = pytest.mark.parametrize("local", [["--nodes=3", "--detect=5"]], indirect=True)
 
 
 @pytest.fixture
@@ -75,7 +76,7 @@ def test_a_killed_node_shows_with_its_recovery(local: Local, page: Browser) -> N
 
 
 @pytest.mark.fuse
-@pytest.mark.parametrize("local", [["--nodes=3", "--mount"]], indirect=True)
+@pytest.mark.parametrize("local", [["--nodes=3", "--mount", "--detect=2"]], indirect=True)
 def test_a_dead_mount_elsewhere_shows_with_its_next_step(local: Local, page: Browser) -> None:
     second = local.layout.node(2)
     with (second.mount / MARKUP).open("wb", buffering=0) as file:
@@ -119,6 +120,7 @@ def test_names_are_text_and_a_deadlock_is_marked(
 
 
 @pytest.mark.fuse
+@no_node_fails
 def test_an_open_image_shows_with_its_datastore(local: Local, page: Browser, tmp_path: Path) -> None:
     with (tmp_path / "lun.img").open("wb") as lun:
         lun.truncate(128 << 20)
@@ -135,6 +137,7 @@ def test_an_open_image_shows_with_its_datastore(local: Local, page: Browser, tmp
         os.close(image)
 
 
+@no_node_fails
 def test_guests_with_a_fault_come_first_and_share_its_cause(local: Local, page: Browser) -> None:
     guests = (GuestStatus("a", "running", 1), *(GuestStatus(name, "waiting", 1, why="no memory") for name in "bc"))
     with sync.connect(local.socket(1)) as cluster:
@@ -153,6 +156,7 @@ def test_corrald_of_the_page_is_killed(local: Local, page: Browser) -> None:
     until(lambda: "All 3 nodes work together" in page.text("#state"), "its return")
 
 
+@no_node_fails
 def test_the_page_says_that_its_token_is_no_longer_valid(local: Local, tmp_path: Path) -> None:
     taken: set[int] = set()
     address = f"127.0.0.1:{free_port(taken)}"

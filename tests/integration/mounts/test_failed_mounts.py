@@ -27,7 +27,7 @@ ATTEMPTS = 4
 
 @pytest.fixture(scope="module")
 def whole(tmp_path_factory):
-    cluster = Staying(tmp_path_factory.mktemp("failed") / "c")
+    cluster = Staying(tmp_path_factory.mktemp("failed") / "c", detect=2)
     try:
         cluster.restore()
         yield cluster
