@@ -45,9 +45,10 @@ PROCESSES := tests/integration tests/released tests/linear tests/conformance tes
 KERNELS := tests/oracle tests/tipc tests/clones
 ENGINES := tests $(patsubst %,--ignore %,$(PROCESSES) $(KERNELS) tests/installed tests/san)
 PYTEST := $(BIN)/pytest --durations 10
-# Continuous integration runs the quick tests of these folders with the wheel, the lowest and the newest libraries. That
-# has this Python, these libraries and pure Python twice each, so its `test-quick` leaves them out.
-REPEATED := $(addprefix tests/unit/,comm ipc participant real)
+# In continuous integration, `test-libraries` runs the quick tests of these folders, and `test-wheel` runs the tests with
+# the marker `wheel`. The other targets leave both out there.
+REPEATED := $(addprefix tests/unit/,comm ipc participant real cli deploy localcluster monitor mount node)
+NOT_WHEEL := $(if $(filter true,$(CI)), and not wheel)
 
 unit: $(STAMP)  ## unit tests, scenarios, and the public surface against the released ones
 	$(PYTEST) -n 2 --dist worksteal -m "not slow" tests/unit tests/scenario tests/golden tests/oracle/test_oracle.py tests/released/test_surface.py
@@ -66,14 +67,14 @@ test-quick: $(STAMP)
 # Real nodes often wait, so the other tests run at the same time, with a lower priority. Their output comes at their end.
 test-engines: LOG := $(VENV)/test-engines.log
 test-engines: $(STAMP)
-	@nice $(PYTEST) -n 2 --dist worksteal -m "not slow" $(ENGINES) $(if $(filter true,$(CI)),$(REPEATED:%=--ignore %)) > $(LOG) 2>&1; \
+	@nice $(PYTEST) -n 2 --dist worksteal -m "not slow$(NOT_WHEEL)" $(ENGINES) $(if $(filter true,$(CI)),$(REPEATED:%=--ignore %)) > $(LOG) 2>&1; \
 	status=$$?; cat $(LOG); exit $$status
 
 test-nodes: $(STAMP)
-	$(PYTEST) -n 4 --dist loadfile --no-loadscope-reorder -m "not slow" $(PROCESSES) $(KERNELS)
+	$(PYTEST) -n 4 --dist loadfile --no-loadscope-reorder -m "not slow$(NOT_WHEEL)" $(PROCESSES) $(KERNELS)
 
 test-slow: $(STAMP)  ## the slow tests of the engines: long simulations, planted bugs, fuzzing
-	$(PYTEST) -n 2 --dist worksteal --timeout 3600 -m slow $(ENGINES)
+	$(PYTEST) -n 2 --dist worksteal --timeout 3600 -m "slow$(NOT_WHEEL)" $(ENGINES)
 
 test-kernels: $(STAMP)  ## the slow tests with Linux's DLM, TIPC and FUSE, in user-mode kernels
 	$(PYTEST) -n 2 --dist worksteal -m slow $(KERNELS)
@@ -132,7 +133,7 @@ test-versions: $(STAMP)  ## unit tests with the lowest and the newest versions o
 	$(BIN)/python -m tests.versions $(TESTS)
 
 test-libraries: $(STAMP)  ## the part of `test-versions` that continuous integration runs: the code that uses the libraries most
-	$(BIN)/python -m tests.versions -m "not slow" $(REPEATED) $(addprefix tests/unit/,cli deploy localcluster monitor mount node)
+	$(BIN)/python -m tests.versions -m "not slow" $(REPEATED)
 
 costs: $(STAMP)  ## count the requests, messages, disk operations and calls of usual operations, and write bench/costs.md
 	$(BIN)/python -m tests.costs

@@ -15,29 +15,15 @@ from pathlib import Path
 
 import corral_build
 
-from tests.support import builds
+from tests.support import builds, onwheel
 
 ROOT = Path(__file__).parents[1]
 QUICK = ("tests/unit", "tests/oracle/test_oracle.py", "tests/scenario", "tests/conformance")
 SIDE_BY_SIDE = ("-n", "2", *QUICK, "tests/golden", "tests/sim")
 BY_FILE = ("-n", "2", "--dist", "loadfile", "tests/integration", "tests/linear")
-COMPILED = ("client", "comm", "dlm", "files", "fuse", "group", "ipc", "locks", "participant", "port", "real")  # and gfs
-SHORT = ("--dist", "worksteal", "-m", "not slow and not interpreted")
-SHORT_NODES = (
-    *("-n", "3", *SHORT),
-    "tests/integration/monitor/test_explain.py",
-    "tests/integration/monitor/test_top.py",
-    "tests/integration/files/test_images.py",
-    *(f"tests/unit/{name}" for name in COMPILED),
-    *("tests/oracle/test_oracle.py", "tests/conformance", "tests/year"),
-)
-SHORT_ENGINES = (
-    *("-n", "2", "--timeout", "1800", *SHORT),  # They get little CPU time beside the tests with real nodes.
-    "tests/sim/engines/test_gfs.py",
-    "tests/sim/mounts/test_mounts.py",
-    "tests/sim/mounts/test_files.py",
-    *("tests/unit/gfs", "tests/scenario/dlm"),
-)
+SHORT = ("--dist", "worksteal", "-m", "wheel")
+SHORT_NODES = ("-n", "3", *SHORT, *onwheel.NODES)
+SHORT_ENGINES = ("-n", "2", "--timeout", "3600", *SHORT, *onwheel.ENGINES)  # They get little CPU time beside nodes.
 RUNS = {(): (SIDE_BY_SIDE, BY_FILE), ("--short-nodes",): (SHORT_NODES,), ("--short-engines",): (SHORT_ENGINES,)}
 
 

@@ -11,6 +11,7 @@ from hypothesis import settings
 
 import corral
 from corral.testing import Lacking
+from tests.support import onwheel
 from tests.support.durations import Durations
 from tests.support.real import mountns, netns
 
@@ -47,6 +48,7 @@ LONGEST = [
 
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "plant: plants a bug that one test must catch; `make plants` runs it")
+    config.addinivalue_line("markers", "wheel: `make test-wheel` runs it; this marker is set automatically")
     if config.option.durations is not None:
         config.pluginmanager.register(Durations())
 
@@ -60,7 +62,10 @@ def pytest_collection() -> None:
     gc.disable()
 
 
+@pytest.hookimpl(tryfirst=True)  # The option -m needs the markers.
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    for item in filter(onwheel.is_chosen, items):
+        item.add_marker("wheel")
     places = {file: place for place, file in enumerate(LONGEST)}
     items.sort(key=lambda item: places.get(item.nodeid.partition("::")[0], len(places)))
 

@@ -11,6 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.support import onwheel
+
 ROOT = Path(__file__).parents[2]
 STEPS = " ".join(re.findall(r"^[A-Z]+=\((.*)\)", (ROOT / ".ci/run").read_text(), re.MULTILINE)).split()
 ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith(("MAKE", "PYTEST_"))}
@@ -34,6 +36,8 @@ def test_the_steps_run_each_test_once() -> None:
     assert commands.returncode == 0, commands.stderr
     selections = re.findall(r"\.venv/bin/pytest ([^>;\n]*)", commands.stdout)
     selected = Counter(test for arguments in selections for test in collected(*shlex.split(arguments)))
+    assert sorted(re.findall(r"tests\.compiled (.*)", commands.stdout)) == ["--short-engines", "--short-nodes"]
+    selected += Counter(collected("-m", "wheel", *onwheel.NODES, *onwheel.ENGINES))
     everything = Counter(collected())
     (libraries,) = re.findall(r"tests\.versions (.*)", commands.stdout)
     selected |= Counter(collected(*shlex.split(libraries)))  # This step also repeats tests of other steps.

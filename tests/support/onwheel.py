@@ -1,0 +1,20 @@
+"""The tests that `make test-wheel` runs with the compiled wheel. conftest.py gives them the marker `wheel`."""
+
+import pytest
+
+COMPILED = ("client", "comm", "dlm", "files", "fuse", "group", "ipc", "locks", "participant", "port", "real")
+# These depend on real time, and only their quick tests are chosen.
+NODES = (
+    "tests/integration/monitor/test_explain.py",
+    "tests/integration/monitor/test_top.py",
+    "tests/integration/files/test_images.py",
+    *(f"tests/unit/{name}/" for name in COMPILED),
+    *("tests/oracle/test_oracle.py", "tests/conformance/", "tests/year/"),
+)
+# These only compute.
+ENGINES = ("tests/sim/", "tests/unit/gfs/", "tests/scenario/dlm/")
+
+
+def is_chosen(item: pytest.Item) -> bool:
+    places = ENGINES if item.get_closest_marker("slow") else ENGINES + NODES
+    return item.nodeid.startswith(places) and not item.get_closest_marker("interpreted")
