@@ -222,6 +222,9 @@ COMPILER = ["mypy>=1.11", "msgspec>=0.18.6"]
 # mypy follows the imports into the rest of corral, whose libraries a build environment lacks. It is also less strict
 # than `make types`, because a newer mypy may find more, which is no reason to build nothing.
 MYPY_OPTIONS = ["--config-file=", "--ignore-missing-imports", "--follow-imports=silent"]
+# With -fno-plt, a call into Python needs no stub. The analyses for -Wall would take a third of the time for the
+# generated code. Distributions set -Werror=format-security, which needs -Wformat.
+C_OPTIONS = ["-fno-plt", "-Wno-all", "-Wformat"]
 JOINED_BYTES_MAX = 3 << 20  # The memory of the C compiler grows with its file, and the largest module is about so long.
 
 # A wheel carries these files, so that an installed corral can compile itself for other machines.
@@ -281,8 +284,7 @@ def compiled(source: str, *more: str) -> list[Extension]:
     for extension in found:
         extension.include_dirs = [headers if each == include_dir() else each for each in extension.include_dirs]
         extension.sources = _joined(extension.sources)
-        # A call into Python then goes there at once, and not by way of a stub.
-        extension.extra_compile_args = [*extension.extra_compile_args, "-fno-plt"]
+        extension.extra_compile_args = [*extension.extra_compile_args, *C_OPTIONS]
     return found
 
 
