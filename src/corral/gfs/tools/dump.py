@@ -15,7 +15,9 @@ from corral.gfs.disk.device import Device
 from corral.gfs.disk.format import BLOCK, HEADER_SIZE, SUPERBLOCK_AT, BlockDamaged
 from corral.gfs.disk.label import LABEL
 from corral.gfs.disk.overlay import DiskWrapper
+from corral.gfs.disk.xattrs import XattrChain
 from corral.gfs.journal.ring import Ring
+from corral.gfs.locking.glock import INODE, Glock
 from corral.gfs.tools.disguise import Disguise
 from corral.gfs.tools.fsck.blocks import corrected, kind_of, number_of, owner_of
 from corral.gfs.tools.fsck.findings import Findings
@@ -88,7 +90,7 @@ async def dump(means: Means, disk: Disk, out: IO[bytes], *, keeps_names: bool, c
 class _Dumper:
     def __init__(self, device: Device, repair: Repair, disguise: Disguise) -> None:
         self._device: Final = device
-        self._readers: Final = [repair.reader(repair.repaired), repair.reader(repair.replayed)]
+        self._views: Final = [repair.blocks(repair.repaired), repair.blocks(repair.replayed)]
         self._master: Final = repair.superblock.master
         self._disguise: Final = disguise
 
@@ -97,15 +99,17 @@ class _Dumper:
         return self._disguise.block(block, attributes, is_system=owner_of(block) == self._master)
 
     async def _attributes(self, block: bytes) -> bytes:
-        """Returns the part of the disguised attributes of an inode that lies in this block, if it is in use."""
-        for reader in self._readers:
+        """Returns the part of the disguised attributes of an inode that lies in this block, if its dinode leads there.
+        The attributes may contradict that dinode, because a check of the dump must find that too."""
+        owner = owner_of(block)
+        for view in self._views:
+            chain = XattrChain(owner, Glock(INODE, owner))
             try:
-                chain = (await reader.parts(owner_of(block))).inode.xattrs
+                await chain.load((await view.head(owner))["xattr"], view.reader(fmt.XATTR, owner), view.end)
             except BlockDamaged:
                 continue
-            blocks = [] if chain is None else chain.blocks
-            content, at = self._disguise.attributes(b"".join(each.content for each in blocks)), 0
-            for each in blocks:
+            content, at = self._disguise.attributes(b"".join(each.content for each in chain.blocks)), 0
+            for each in chain.blocks:
                 if each.number == number_of(block) and block[fmt.XATTR_AT :].startswith(each.content):
                     return content[at : at + len(each.content)]
                 at += len(each.content)

@@ -65,6 +65,11 @@ def test_rare_damage(seed: int) -> None:
 
 
 @pytest.mark.slow
+def test_a_dump_keeps_attributes_that_contradict_their_dinode() -> None:
+    wrecks.hunt(wrecks.disk_of(849174678), 849174678008)
+
+
+@pytest.mark.slow
 def test_the_root_of_an_earlier_filesystem_names_no_file() -> None:
     wreck = Wreck(wrecks.disk_of(107), Random(1))
     wreck.damage("former", next(iter(wreck.old.model.directories)))

@@ -98,6 +98,9 @@ class Repair:
             o.may_have(first, end) for o in (self.replayed, self.repaired)
         )
 
+    def blocks(self, overlay: Overlay) -> Blocks:
+        return self._survey(overlay, {}, "").blocks
+
     def reader(self, overlay: Overlay) -> Reader:
         return self._survey(overlay, {}, "").reader
 
