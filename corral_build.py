@@ -35,7 +35,8 @@ from setuptools.command.build_py import build_py
 # as they are: messages, because msgspec is C already, and mypyc drops the arguments of such classes; what runs seldom;
 # and classes for which tests pass in others, because compiled code takes no stand-in. mypyc makes a list of each
 # generator expression, so none in these modules may be endless. It also checks each type that mypy has narrowed, so a
-# function must not read an attribute again after a call that may have changed it to or from None.
+# function must not read an attribute again after a call that may have changed it to or from None. After an `await`,
+# the current exception may be that of another task, so a handler raises its error by name, and no `finally` may wait.
 COMPILED = (
     "corral/base/engine.py",
     "corral/base/hitters.py",

@@ -108,6 +108,24 @@ def test_compiled_code_reads_no_attribute_again_that_was_none_before_a_wait() ->
     assert not found
 
 
+def test_compiled_code_does_not_use_the_current_exception_after_a_wait() -> None:
+    """A compiled coroutine has no current exception of its own, so it may find that of its caller or of another task.
+    mypyc raises that one for a bare `raise`, and at the end of each `finally` that waits. Raise the error by name."""
+    found = []
+    for path in corral_build.COMPILED:
+        for node in ast.walk(ast.parse((SOURCE.parent / path).read_text())):
+            if isinstance(node, ast.Try):
+                last = (each for statement in node.finalbody for each in ast.walk(statement))
+                found += [f"{path}:{each.lineno}" for each in last if isinstance(each, ast.Await)]
+            elif isinstance(node, ast.AsyncWith):
+                found.append(f"{path}:{node.lineno}")
+            elif isinstance(node, ast.ExceptHandler):
+                wait = min((each.lineno for each in ast.walk(node) if isinstance(each, ast.Await)), default=sys.maxsize)
+                bare = (each for each in ast.walk(node) if isinstance(each, ast.Raise) and each.exc is None)
+                found += [f"{path}:{each.lineno}" for each in bare if each.lineno > wait]
+    assert not found
+
+
 def test_no_class_is_laid_out_so_that_the_garbage_collector_crashes() -> None:
     """mypyc gives a class whose base is an error that is not compiled one place for two pointers."""
     for path in corral_build.COMPILED:

@@ -95,5 +95,7 @@ class FileLocks:
             if flock_owner is not None:
                 await self.records.drop_handle(FLOCK, number, handle)
                 await self.flocks.drop_handle(number, flock_owner, handle)
-        finally:
+        except BaseException as error:  # A compiled `finally` must not wait (corral_build.py).
             await self._files.release(handle)
+            raise error
+        await self._files.release(handle)

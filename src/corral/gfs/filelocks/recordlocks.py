@@ -169,7 +169,7 @@ class RecordLocks:
                 raise
             await self.set(kind, number, owner, handle, LockRange(0, OFFSET_MAX, F_UNLCK), wait=True)
             if not wait:
-                raise
+                raise error
             await self.set(kind, number, owner, handle, whole, wait=True)
 
     async def _try(self, kind: int, request: RecordRequest, state: int) -> int:

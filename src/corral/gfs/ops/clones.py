@@ -122,10 +122,10 @@ class Clones:
                 await self._share_all(source, target)
             elif source.size:
                 await self._copy_all(source, target)
-        except OSError:
+        except OSError as error:
             with suppress(OSError):  # Otherwise the next change of the file frees them, or its removal.
                 await content.free_behind(target, 0)
-            raise
+            raise error
         if kill_suidgid:
             clear_suidgid(target)
         target.mtime_ns = target.ctime_ns = self._volume.world.wall_ns()

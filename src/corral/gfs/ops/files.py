@@ -76,9 +76,9 @@ class FileOperations:
             try:
                 with await self.volume.changes.enter():
                     await self.content.set_size(inode, 0)
-            except BaseException:
+            except BaseException as error:
                 await self.release(opened.handle)  # the kernel does not receive this handle, so it will not release it
-                raise
+                raise error
         if self.volume.changes.level != OPEN and inode.write_opens:
             await self._give_up(inode, opened.handle)
         return opened
@@ -92,9 +92,9 @@ class FileOperations:
         """Gives up a file that was opened for writing during a freeze, before its first write."""
         try:
             await give_up_written(self.volume, [inode], self.volume.world.now() + GIVE_UP_MAX)
-        except BaseException:
+        except BaseException as error:
             await self.release(handle)
-            raise
+            raise error
 
     async def _open(self, inode: Inode, flags: int) -> None:
         volume = self.volume
@@ -122,9 +122,9 @@ class FileOperations:
             try:
                 with await self.volume.changes.enter():
                     inode = await names.make(parent, name, S_IFREG | mode & 0o7777, caller, opened=True)
-            except FileExistsError:
+            except FileExistsError as exists:
                 if flags & O_EXCL or await self._expect_retry(parent, name, caller.pid):
-                    raise
+                    raise exists
             else:
                 return names.entry(inode), self._add_handle(inode, flags)
         raise OSError(EEXIST, "file exists")

@@ -68,7 +68,7 @@ async def reserve(
             except OSError as error:
                 if error.errno in NO_ROOM and undo:
                     await _give_back(content, inode, before)
-                raise
+                raise error
             finally:
                 volume.drop(inode, EX)
 

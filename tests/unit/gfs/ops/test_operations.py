@@ -33,6 +33,14 @@ def m() -> Iterator[Mounted]:
 # --- names -----------------------------------------------------------------------------------------------------------
 
 
+def test_a_file_is_closed_while_its_program_handles_an_error(m: Mounted) -> None:
+    try:
+        m.ino("missing")
+    except FileNotFoundError:
+        m.write("missing", b"new")
+    assert m.read("missing") == b"new"
+
+
 def test_names_come_and_go(m: Mounted) -> None:
     m.mkdir("d")
     m.touch("d/a")
