@@ -16,5 +16,7 @@ ENGINES = ("tests/sim/", "tests/unit/gfs/", "tests/scenario/dlm/")
 
 
 def is_chosen(item: pytest.Item) -> bool:
+    """A patch of a compiled constant has no effect, so a test with `monkeypatch` could pass and show nothing."""
+    may_patch = item.get_closest_marker("interpreted") or "monkeypatch" in item.fixturenames
     places = ENGINES if item.get_closest_marker("slow") else ENGINES + NODES
-    return item.nodeid.startswith(places) and not item.get_closest_marker("interpreted")
+    return item.nodeid.startswith(places) and not may_patch

@@ -10,6 +10,7 @@ from tests.support.mounts import clones as mount_clones
 
 
 @pytest.mark.parametrize("seed", [1, 2])
+@pytest.mark.interpreted
 def test_clones_agree_with_a_model_also_after_a_kill_and_a_power_loss(seed: int) -> None:
     with explained("gfs.clones", seed):
         summary = clones.run(seed, cuts=6)
@@ -18,6 +19,7 @@ def test_clones_agree_with_a_model_also_after_a_kill_and_a_power_loss(seed: int)
 
 
 @pytest.mark.slow
+@pytest.mark.interpreted
 def test_power_fails_before_every_flush() -> None:
     assert clones.run(5, steps=4, cuts=None)["cuts"] > 100
 

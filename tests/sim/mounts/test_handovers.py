@@ -40,6 +40,7 @@ def test_a_stat_of_another_nodes_files_reads_their_dinodes_together() -> None:
     assert counts.flushes <= 2
 
 
+@pytest.mark.interpreted
 def test_overwritten_data_passes_without_a_commit_and_without_a_read() -> None:
     counts = count(rows.changed_data)
     assert (counts.commits, counts.flushes_max) == (0, 1), "GFS-75"
@@ -47,18 +48,21 @@ def test_overwritten_data_passes_without_a_commit_and_without_a_read() -> None:
     assert counts.reads <= WARM_UP
 
 
+@pytest.mark.interpreted
 def test_an_append_passes_with_two_flushes() -> None:
     counts = count(rows.locked_append)
     assert counts.flushes <= 2 * OPERATIONS
     assert max(counts.reads, counts.commits) <= WARM_UP
 
 
+@pytest.mark.interpreted
 def test_a_busy_directory_passes_with_two_flushes_and_its_leaves() -> None:
     counts = count(rows.create)
     assert counts.flushes_max == 2, "GFS-75"
     assert counts.reads <= 2 * WARM_UP  # Without parcels there are about 45.
 
 
+@pytest.mark.interpreted
 def test_a_stat_beside_a_busy_writer_takes_no_lock_away() -> None:
     assert count(rows.watched_writer).commits <= 1
 
@@ -217,6 +221,7 @@ def test_the_locks_with_values_are_bounded(monkeypatch: pytest.MonkeyPatch) -> N
     run(body)
 
 
+@pytest.mark.interpreted
 def test_files_that_have_stopped_passing_leave_their_values_to_others(monkeypatch: pytest.MonkeyPatch) -> None:
     async def body(cluster: MountsByHand) -> None:
         await cluster.mount(1, 2)
@@ -266,6 +271,7 @@ def test_a_node_dies_after_a_parcel_was_sent(victim: int, moment: str) -> None:
     run(body)
 
 
+@pytest.mark.interpreted
 def test_times_pass_without_a_commit_and_stay() -> None:
     async def body(cluster: MountsByHand) -> None:
         await cluster.mount(1, 2, 3)

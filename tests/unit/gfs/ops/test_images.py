@@ -26,6 +26,7 @@ DIRECT = O_RDWR | O_DIRECT
 PUNCH = FALLOC_PUNCH_HOLE | FALLOC_KEEP_SIZE
 
 
+@pytest.mark.interpreted
 def test_guests_on_clones_beside_everything_else():
     assert sum(images.run(seed, cuts=2)["operations"] for seed in range(2)) > 100
 
