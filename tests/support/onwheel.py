@@ -1,4 +1,4 @@
-"""The tests that `make test-wheel` runs with the compiled wheel. conftest.py gives them the marker `wheel`."""
+"""The places of the tests of `make test-wheel`. Those that need no run with the sources get the marker `wheel`."""
 
 import pytest
 
