@@ -34,6 +34,7 @@ WARM_UP = 8  # The first hand-overs of a file may cost this many further operati
 # --- the counts -------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.interpreted
 def test_a_stat_of_another_nodes_files_reads_their_dinodes_together() -> None:
     counts = count(rows.stat)
     assert counts.reads <= OPERATIONS // 4

@@ -255,6 +255,10 @@ def test_a_node_of_another_cluster_of_kernels_is_refused_and_the_others_go_on() 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("body", [mounts.shared, freezes.shared, restarts.faults], ids=["files", "freezes", "restarts"])
+@pytest.mark.parametrize(
+    "body",
+    [mounts.shared, freezes.shared, pytest.param(restarts.faults, marks=pytest.mark.interpreted)],
+    ids=["files", "freezes", "restarts"],
+)
 def test_applications_keep_their_promises_under_faults(body: harness.Body) -> None:
     harness.run(1, lambda sim: linux_dlm.over_model(sim, body))

@@ -11,6 +11,7 @@ from tests.support.mounts import restarts
 
 
 @pytest.mark.slow
+@pytest.mark.interpreted
 def test_programs_keep_their_locks_and_waiting_requests_through_restarts() -> None:
     counts = harness.run(1, restarts.calm, knobs=harness.nasty(1)).result["counts"]
     assert counts["restarts"] >= 3
@@ -19,11 +20,13 @@ def test_programs_keep_their_locks_and_waiting_requests_through_restarts() -> No
 
 
 @pytest.mark.slow
+@pytest.mark.interpreted
 def test_programs_go_on_when_a_restart_is_called_off() -> None:
     assert harness.run(1, restarts.called_off, knobs=harness.nasty(1)).result["counts"]["called off"] == 4
 
 
 @pytest.mark.slow
+@pytest.mark.interpreted
 def test_all_nodes_that_restart_at_once_keep_their_mounts() -> None:
     assert harness.run(1, restarts.together, knobs=harness.nasty(1)).result["counts"]["restarts"] == 3
 

@@ -51,5 +51,6 @@ async def story(sim):
 
 
 @pytest.mark.slow
+@pytest.mark.interpreted
 def test_syncfs_survives_a_crash_and_needs_no_quorum_if_everything_is_durable():
     harness.run(1, story)
