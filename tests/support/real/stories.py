@@ -44,7 +44,7 @@ def give_up(directory: Path) -> None:
 
 
 class Mounted:
-    """Three nodes, each with the filesystem mounted. The environment variable OVER names the source of their
+    """Some nodes, each with the filesystem mounted. The environment variable OVER names the source of their
     membership, for example corosync. With the default `options`, a failed mount stays dead until the story mounts it
     again."""
 
@@ -52,6 +52,7 @@ class Mounted:
         self,
         root: Path,
         *,
+        nodes: int = 3,
         size: int = 256 << 20,
         detect: float = DETECT,
         change: Callable[[ClusterConfig], ClusterConfig] = lambda config: config,
@@ -59,7 +60,7 @@ class Mounted:
         options: str = "noautoremount",
     ) -> None:
         self.layout = Layout(root)
-        self.config = change(make(self.layout, 3, detect=detect, over=os.environ.get("OVER", "native")))
+        self.config = change(make(self.layout, nodes, detect=detect, over=os.environ.get("OVER", "native")))
         write(self.config, self.layout.config)
         self.cluster = LocalCluster(self.layout, self.config, lambda _: None, enter=enter)
         self.cluster.mounts.options = options
