@@ -156,7 +156,7 @@ class Corral:
             return next((line.strip() for line in output.splitlines() if re.search(pattern, line)), "")
 
         try:
-            return wait_for("words", find, PATIENCE / 2, pause=2)
+            return wait_for("words", find, PATIENCE / 2, pause=5)
         except RigError:
             raise AssertionError(f"`corral {command}` on node {node} lacks {pattern!r}:\n{output}") from None
 
@@ -167,8 +167,9 @@ class Corral:
         wait_for(f"{pattern!r} on node {node}", lambda: re.search(pattern, self.rig.journal(node)[known:]), pause=0.1)
 
     def wait_healthy(self) -> None:
-        """A mount that has failed may have lost a record that was not synced yet, and warns of that for a day."""
-        self.wait_for_words(1, "health", r"^HEALTH_(OK|WARNING: CHANGES_LOST \([^)]*\)$)")
+        """A mount that has failed may have lost a record that was not synced yet, and warns of that for a day. The
+        guests have no NTP, and their clocks fall behind on a busy machine, so one that has just booted is ahead."""
+        self.wait_for_words(1, "health", r"^HEALTH_(OK|WARNING:(,? (CHANGES_LOST|CLOCK_DIFFERS) \([^)]*\))+$)")
         if self.setup.agent == "reservations":
             for lun in self.setup.luns:
                 wait_for(f"a key of each node on each path of LUN {lun}", lambda lun=lun: self.is_guarded(lun))
