@@ -95,7 +95,7 @@ test-year: $(STAMP)  ## all features at once under two troubles at a time, judge
 test-repair: $(STAMP)  ## aged filesystems are damaged at random, repaired, and compared with a model: SECONDS=600 [SEED=n]
 	$(BIN)/python -m tests.support.gfs.wrecks $(SECONDS) $(if $(filter-out file,$(origin SEED)),$(SEED))
 
-test-san: $(STAMP)  ## clusters of three and of two nodes with their own kernels on an iSCSI LUN, under the main faults (root)
+test-san: $(STAMP)  ## two clusters of two nodes with their own kernels on an iSCSI LUN, under the main faults (root)
 	$(PYTEST) -n 2 --dist loadgroup --timeout 1800 tests/san
 
 test-san-all: $(STAMP)  ## every fault of a SAN at the default timers, with results in dist/san.jsonl (root; hours): [ONLY='three/*/replay'] [OPTIONS='--short --cuts 10']
@@ -107,7 +107,7 @@ test-san-kernel: $(STAMP)  ## the tests of coherence between mounts on the Linux
 test-tools:  ## install every package that a test or the site needs (root; for a machine that only runs tests)
 	.ci/install system-packages.txt .ci/packages.txt
 	$(MAKE) --no-print-directory install $(VENV)/.docs
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check pandas pyarrow libvirt-python
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile pandas pyarrow libvirt-python
 
 stories: $(STAMP)  ## real processes and mounts under faults, as in `test`; and broken networks (namespaces, 90 seconds more)
 	$(BIN)/pytest tests/integration/cluster/test_stories.py tests/integration/cluster/test_partitions.py
@@ -232,7 +232,7 @@ rpm:  ## an RPM of the working tree in dist, for the system here: [PYTHON=python
 	$(PYTHON) rpm/build.py dist
 
 $(VENV)/.docs: $(STAMP)
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[docs]'
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile --editable '.[docs]'
 	@touch $@
 
 site: $(VENV)/.docs  ## the documents as a site with search and a reference of the API, in dist/site

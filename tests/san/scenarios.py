@@ -32,7 +32,7 @@ RELEASED: Final = Setup("released", Shape(3, "single", ("plain",)), agent="manua
 CHANGING: Final = Setup("changing", Shape(3, "queue", ("plain",)))
 PROXMOX: Final = Setup("proxmox", Shape(3, "queue", ("plain", "plain")), proxmox=True)
 GUESTS: Final = Setup("guests", Shape(3, "queue", ("plain",), memory_mib=1024), libvirt=True)
-# Continuous integration plays one story of each of these two on a single small rig.
+# Continuous integration plays stories of these two, and of THREE, on a single small rig.
 PLATFORMS: Final = Setup("platforms", Shape(2, "queue", ("plain",), memory_mib=1024), proxmox=True, libvirt=True)
 RELEASED_GUESTS: Final = Setup("released-guests", PLATFORMS.shape, libvirt=True, release="2298fd2")
 BY_PIP: Final = Setup("by-pip", Shape(2, "single", ("plain",)), installed=False)
@@ -137,7 +137,7 @@ PLAN: Final = {
         "",
         "",
     ),
-    PLATFORMS: ("health host-lost", "", ""),
+    PLATFORMS: ("coherence snapshot grow node-restarted health host-lost", "keys-lost", ""),
     RELEASED_GUESTS: ("upgraded", "", ""),
     BY_PIP: ("power-lost", "", ""),
     DEAD_LUN: ("comes-late repaired replaced", "", ""),

@@ -1,4 +1,4 @@
-"""The scenarios that continuous integration runs. Two rigs run side by side, each for one setup after the other."""
+"""The scenarios that continuous integration runs. Two rigs run side by side."""
 
 import subprocess
 import sys
@@ -9,27 +9,22 @@ import pytest
 from tests.san.scenarios import SCENARIOS
 from tests.san.stage import Options, Stages
 from tests.san.systems import SHORT
+from tests.support.forms import sized
 from tests.support.real.usermode import require_guests
 from tests.support.san.rig import ROOT, missing, wait_for
 
-# Each list runs in one process, in this order.
+# Each list runs in one process, in this order. The setup of a rig takes as long as five scenarios.
 CHOSEN = {
-    "first": (
-        "three/coherence",
-        "three/snapshot",
-        "three/node-restarted",
-        "three/paths-lost/alone",
-        "three/keys-lost/fence",
-    ),
+    "first": ("two/rebooted", "two/direct-killed-slow", "two/cuts", "two/paths-lost/alone", "two/frozen-30/alone"),
     "second": (
-        "two/rebooted",
-        "two/grow",
-        "two/direct-killed-slow",
-        "two/cuts",
-        "two/frozen-30/alone",
-        "two/last-alone",
+        "platforms/coherence",
+        "platforms/snapshot",
+        "platforms/grow",
+        "platforms/node-restarted",
+        "platforms/keys-lost/alone",
+        "platforms/health",
+        "platforms/host-lost",
     ),
-    "third": ("platforms/health", "platforms/host-lost"),
 }
 LAST = {SCENARIOS[name].setup: name for names in CHOSEN.values() for name in names}
 
@@ -39,7 +34,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.skipif(bool(missin
 @pytest.fixture(scope="module")
 def stages(tmp_path_factory):
     require_guests(tmp_path_factory.mktemp("trial"))
-    made = Stages(tmp_path_factory.mktemp("san"), Options(SHORT))
+    made = Stages(tmp_path_factory.mktemp("san"), Options(SHORT, cuts=sized(1, 2)))
     yield made
     made.close()
 
