@@ -2,19 +2,24 @@
 
 import json
 import time
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from corral.api.dlm import BREAKDEADLK
-from corral.localcluster.cluster import LocalCluster
+from corral.localcluster.mounts import Mounts
 from tests.integration.commands import Local, command
 from tests.integration.lock_programs import HOLDER, Programs, line
+from tests.integration.reused import clusters, local, up
 from tests.support.real.stories import until
 
+__all__ = ["clusters", "local"]  # fixtures
+
 pytestmark = pytest.mark.slow
+
+two_nodes = up("--nodes=2")
+two_mounts = up("--nodes=2", "--mount", "--size=128M", "--detect=10")
 
 FILE_LOCK = """
 import fcntl, sys, time
@@ -41,16 +46,6 @@ time.sleep(60)
 """
 
 
-@pytest.fixture
-def local(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Local]:
-    cluster = Local(tmp_path / "c")
-    try:
-        command("up", "--nodes=2", cluster.dir, *getattr(request, "param", ()))
-        yield cluster
-    finally:
-        LocalCluster(cluster.layout, cluster.layout.load(), lambda _: None).abandon()
-
-
 def explain(local: Local, node: int, *target: object, steps_min: int = 1, about: str = "") -> list[dict[str, Any]]:
     """The steps, once there are enough and the first one is about this: requests of the last 0.1 s are left out."""
     end = time.monotonic() + 60
@@ -72,6 +67,19 @@ def events(local: Local, text: str) -> int:
     return sum(command("--socket", local.socket(node), "cman", "history").stdout.count(text) for node in (1, 2))
 
 
+@two_nodes
+def test_nothing_waits(local: Local) -> None:
+    done = command("--socket", local.socket(1), "explain", check=False)
+    assert (done.returncode, done.stdout) == (1, "nothing waits here\n")
+    by_number = command("explain", local.dir, "2", check=False)
+    assert (by_number.returncode, by_number.stdout) == (1, "2: nothing waits here\n")
+    outside = command("--socket", local.socket(1), "explain", "/", check=False)
+    assert "not on a filesystem that corral mounts" in outside.stderr
+    gone = command("--socket", local.socket(1), "explain", "4194304", check=False)
+    assert "no process 4194304 runs" in gone.stderr
+
+
+@two_nodes
 def test_two_programs_on_two_nodes_wait_for_each_other(local: Local, programs: Programs, tmp_path: Path) -> None:
     ready = tmp_path / "ready"
     one = programs.start(HOLDER, local.socket(1), "a", "b", 0, ready)
@@ -91,6 +99,7 @@ def test_two_programs_on_two_nodes_wait_for_each_other(local: Local, programs: P
     assert line(one) == "has b"
 
 
+@two_nodes
 def test_one_program_fails_and_the_other_continues(local: Local, programs: Programs, tmp_path: Path) -> None:
     ready = tmp_path / "ready"
     one = programs.start(HOLDER, local.socket(1), "a", "b", 0, ready)
@@ -101,8 +110,9 @@ def test_one_program_fails_and_the_other_continues(local: Local, programs: Progr
 
 
 @pytest.mark.fuse
-@pytest.mark.parametrize("local", [["--nodes=3", "--mount"]], indirect=True)
 def test_a_lost_quorum_is_the_cause(local: Local) -> None:
+    command("gfs", "mkfs", str(local.layout.disk), "--table=local:home", "--size=128M")
+    Mounts(local.layout).mount(1)
     file = local.layout.node(1).mount / "x"
     file.touch()
     for node in ("2", "3"):
@@ -112,7 +122,7 @@ def test_a_lost_quorum_is_the_cause(local: Local) -> None:
 
 
 @pytest.mark.fuse
-@pytest.mark.parametrize("local", [["--mount"]], indirect=True)
+@two_mounts
 def test_a_file_lock_of_another_node_is_named(local: Local, programs: Programs) -> None:
     paths = [local.layout.node(node).mount / "x" for node in (1, 2)]
     paths[0].write_text("x")
@@ -144,7 +154,7 @@ def test_a_file_lock_of_another_node_is_named(local: Local, programs: Programs) 
 
 
 @pytest.mark.fuse
-@pytest.mark.parametrize("local", [["--mount"]], indirect=True)
+@two_mounts
 def test_record_locks_of_two_nodes_are_followed_and_their_cycle_ends(local: Local, programs: Programs) -> None:
     mounts = [local.layout.node(node).mount for node in (1, 2)]
     for name in "abc":
@@ -170,9 +180,9 @@ def test_record_locks_of_two_nodes_are_followed_and_their_cycle_ends(local: Loca
 
 @pytest.mark.fuse
 @pytest.mark.root
-@pytest.mark.parametrize("local", [["--mount", "--detect=10"]], indirect=True)
+@two_mounts
 def test_the_process_of_another_node_that_has_a_file_open_is_named(local: Local, programs: Programs) -> None:
-    here, there = (local.layout.node(node).mount / "x" for node in (1, 2))
+    here, there = (local.layout.node(node).mount / "open" for node in (1, 2))
     here.touch()
     unused = command("gfs", "openers", local.dir, str(here), check=False)
     assert (unused.returncode, unused.stdout.startswith(f"{here}: no process")) == (1, True)
@@ -185,14 +195,3 @@ def test_the_process_of_another_node_that_has_a_file_open_is_named(local: Local,
 
     assert [(each["node"], each["pid"]) for each in until(found, "the process to be found")] == [(2, holder.pid)]
     assert "does not exist" in command("gfs", "openers", local.dir, f"{here}y", check=False).stderr
-
-
-def test_nothing_waits(local: Local) -> None:
-    done = command("--socket", local.socket(1), "explain", check=False)
-    assert (done.returncode, done.stdout) == (1, "nothing waits here\n")
-    by_number = command("explain", local.dir, "2", check=False)
-    assert (by_number.returncode, by_number.stdout) == (1, "2: nothing waits here\n")
-    outside = command("--socket", local.socket(1), "explain", "/", check=False)
-    assert "not on a filesystem that corral mounts" in outside.stderr
-    gone = command("--socket", local.socket(1), "explain", "4194304", check=False)
-    assert "no process 4194304 runs" in gone.stderr

@@ -1,8 +1,11 @@
-"""`corral report` and the metrics on a local cluster with mounts, while nodes and mounts fail."""
+"""`corral health`, `corral report` and the metrics on a local cluster with mounts, while nodes and mounts fail."""
 
 import json
+import shlex
+import time
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 from prometheus_client import generate_latest
@@ -28,6 +31,28 @@ def local(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Local]:
         yield cluster
     finally:
         LocalCluster(cluster.layout, cluster.layout.load(), lambda _: None).abandon()
+
+
+def wait_checks(local: Local, status: int, *expected: tuple[str, int]) -> list[dict[str, Any]]:
+    """Asks node 1 until exactly these checks fail. On a busy machine, others can fail for a moment."""
+    end = time.monotonic() + 60
+    while True:
+        done = command("--socket", local.socket(1), "health", "--json", check=False)
+        checks = json.loads(done.stdout)["checks"]
+        if tuple((check["code"], check["node"]) for check in checks) == expected:
+            assert done.returncode == status
+            return checks
+        assert time.monotonic() < end, done.stdout
+        time.sleep(0.3)
+
+
+def test_node_1_reports_the_killed_mount_of_node_2_and_its_next_step_repairs_it(local: Local) -> None:
+    wait_checks(local, 0)
+    local.kill_mount(2)
+    (check,) = wait_checks(local, 2, ("MOUNT_DEAD", 2))
+    assert check["fields"]["mount"]["mountpoint"] == str(local.layout.node(2).mount)
+    command(*shlex.split(check["command"])[1:])
+    wait_checks(local, 0)
 
 
 def test_a_report_has_all_nodes_and_no_secrets(local: Local, tmp_path: Path) -> None:

@@ -16,12 +16,17 @@ from typing import Any
 
 import pytest
 
-from tests.integration.commands import CORRAL, Local, command, local
+from tests.integration.commands import CORRAL, Local, command
+from tests.integration.reused import clusters, local, up
+from tests.support.forms import sized
 from tests.support.real.stories import until
 
-__all__ = ["local"]  # a fixture
+__all__ = ["clusters", "local"]  # fixtures
 
 pytestmark = pytest.mark.slow
+
+MOUNTS = sized(2, 3)
+with_mounts = up(f"--nodes={MOUNTS}", "--mount", "--detect=2")
 
 LOAD = """
 import asyncio, sys, corral
@@ -203,7 +208,7 @@ def test_every_node_shows_what_all_nodes_do_and_goes_on_after_a_restart(local: L
 
 
 @pytest.mark.fuse
-@pytest.mark.parametrize("local", [["--nodes=1", "--mount"]], indirect=True)
+@with_mounts
 def test_files_have_their_paths_and_rates(local: Local) -> None:
     directory = local.layout.node(1).mount / "logs"
     directory.mkdir()
@@ -222,7 +227,7 @@ def test_files_have_their_paths_and_rates(local: Local) -> None:
 
 
 @pytest.mark.fuse
-@pytest.mark.parametrize("local", [["--nodes=3", "--mount"]], indirect=True)
+@with_mounts
 def test_a_dead_mount_elsewhere_shows_whatever_the_interval(local: Local, sessions: list[Session]) -> None:
     session = Session("-m", "corral.cli.main", socket=local.socket(1))
     sessions.append(session)
@@ -233,8 +238,8 @@ def test_a_dead_mount_elsewhere_shows_whatever_the_interval(local: Local, sessio
             documents = map(json.loads, following.stdout)
             healthy = next(each for each in documents if each["health"]["status"] == "ok")
             assert [(mount["node"], mount["free"] > 0) for mount in healthy["mounts"]] == [
-                ("node1", True), ("node2", True), ("node3", True),
-            ]  # fmt: skip
+                (f"node{node}", True) for node in range(1, MOUNTS + 1)
+            ]
             session.until(b"HEALTH_OK")
             local.kill_mount(2)
             session.until(b"MOUNT_DEAD")

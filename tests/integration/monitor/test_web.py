@@ -15,11 +15,12 @@ from corral.guests.records import NAME, Host
 from corral.guests.status import GuestStatus, HostStatus, pack
 from corral.localcluster.layout import free_port
 from tests.integration.browser import CHROMIUM, DRIVER, Browser
-from tests.integration.commands import CORRAL, Local, command, local
+from tests.integration.commands import CORRAL, Local, command
 from tests.integration.lock_programs import HOLDER, Programs, line
+from tests.integration.reused import Clusters, clusters, up
 from tests.support.real.stories import until
 
-__all__ = ["local"]  # a fixture
+__all__ = ["clusters"]  # a fixture
 
 pytestmark = [
     pytest.mark.slow,
@@ -27,33 +28,39 @@ pytestmark = [
 ]
 MARKUP = "<img src=x onerror=alert(1)>"
 NAMES = (MARKUP, "\"quotes' & line\nbreak", "\u202eright to left")
-no_node_fails = pytest.mark.parametrize("local", [["--nodes=3", "--detect=5"]], indirect=True)
 
 
 @pytest.fixture
-def page(local: Local) -> Iterator[Browser]:
+def local(clusters: Clusters, request: pytest.FixtureRequest) -> Local:
+    return clusters.up(*getattr(request, "param", ["--nodes=3", "--detect=5"]))
+
+
+@pytest.fixture(scope="module")
+def browser() -> Iterator[Browser]:
+    with closing(Browser(free_port(set()))) as made:
+        yield made
+
+
+@pytest.fixture
+def page(local: Local, browser: Browser) -> Iterator[Browser]:
     """Of node 1."""
-    taken: set[int] = set()
-    address = f"127.0.0.1:{free_port(taken)}"
+    browser.console()  # This drops the messages of earlier tests.
+    address = f"127.0.0.1:{free_port(set())}"
     server = subprocess.Popen(
         [*CORRAL, "--socket", local.socket(1), "web", "--listen", address], stdout=subprocess.PIPE, text=True
     )
     try:
-        assert server.stdout is not None
-        url = server.stdout.readline().strip()
+        url = line(server)
         assert url.startswith(f"http://{address}/?token=")
-        browser = Browser(free_port(taken))
-        try:
-            browser.open(url)
-            until(lambda: "work together" in browser.text("#state"), "the first state")
-            assert browser.run("return location.search") == ""  # without the token
-            yield browser
-            assert not [message for message in browser.console() if "ERR_" not in message]
-        finally:
-            browser.close()
+        browser.open(url)
+        until(lambda: "work together" in browser.text("#state"), "the first state")
+        assert browser.run("return location.search") == ""  # without the token
+        yield browser
+        assert not [message for message in browser.console() if "ERR_" not in message]
     finally:
         server.terminate()
         server.communicate(timeout=60)
+        browser.open("about:blank")
 
 
 def test_a_killed_node_shows_with_its_recovery(local: Local, page: Browser) -> None:
@@ -73,24 +80,6 @@ def test_a_killed_node_shows_with_its_recovery(local: Local, page: Browser) -> N
         until(lambda before=before: page.run(moment) != before, "an earlier change")
     page.run("document.querySelector('#now').click()")
     assert "not a member" in page.text("#nodes")
-
-
-@pytest.mark.fuse
-@pytest.mark.parametrize("local", [["--nodes=3", "--mount", "--detect=2"]], indirect=True)
-def test_a_dead_mount_elsewhere_shows_with_its_next_step(local: Local, page: Browser) -> None:
-    second = local.layout.node(2)
-    with (second.mount / MARKUP).open("wb", buffering=0) as file:
-        until(lambda: file.write(b"x") and MARKUP in page.text("#files"), "the busy file of node 2")
-    assert page.run("return document.images.length") == 0
-    local.kill_mount(2)
-    shown = until(lambda: "MOUNT_DEAD" in (text := page.text("main")) and text, "the dead mount")
-    assert f"corral node start 2 --dir {local.directory} --mount" in shown
-    assert f"{second.mount} home\n✕ dead" in shown
-    until(lambda: "members resumed" in page.text("#recoveries"), "the recovery")
-    assert "work together" not in page.text("main")
-    assert page.run("return document.title").startswith("✕")
-    command("node", "start", "2", "--mount", local.dir)
-    until(lambda: "All 3 nodes work together" in page.text("#state"), "the new mount")
 
 
 def test_names_are_text_and_a_deadlock_is_marked(
@@ -119,25 +108,6 @@ def test_names_are_text_and_a_deadlock_is_marked(
     until(lambda: "DEADLOCK" not in page.text("#state"), "the end of the deadlock")
 
 
-@pytest.mark.fuse
-@no_node_fails
-def test_an_open_image_shows_with_its_datastore(local: Local, page: Browser, tmp_path: Path) -> None:
-    with (tmp_path / "lun.img").open("wb") as lun:
-        lun.truncate(128 << 20)
-    command("datastore", "add", lun.name, "--name", "vms", local.dir)
-    image = os.open(local.directory / f"node2/mnt-vms/{MARKUP}.raw", os.O_RDWR | os.O_CREAT | os.O_DIRECT)
-    try:
-        os.ftruncate(image, 1 << 30)
-        block = mmap.mmap(-1, 4096)
-        until(lambda: os.pwrite(image, block, 0) and re.search(r"\d ms", page.text("#images")), "its latency")
-        assert f"vms:/{MARKUP}.raw" in page.text("#images")
-        assert page.run("return [document.querySelectorAll('#wall .tile').length, document.images.length]") == [1, 0]
-        assert "vms" in page.text("#datastores")
-    finally:
-        os.close(image)
-
-
-@no_node_fails
 def test_guests_with_a_fault_come_first_and_share_its_cause(local: Local, page: Browser) -> None:
     guests = (GuestStatus("a", "running", 1), *(GuestStatus(name, "waiting", 1, why="no memory") for name in "bc"))
     with sync.connect(local.socket(1)) as cluster:
@@ -156,16 +126,14 @@ def test_corrald_of_the_page_is_killed(local: Local, page: Browser) -> None:
     until(lambda: "All 3 nodes work together" in page.text("#state"), "its return")
 
 
-@no_node_fails
-def test_the_page_says_that_its_token_is_no_longer_valid(local: Local, tmp_path: Path) -> None:
-    taken: set[int] = set()
-    address = f"127.0.0.1:{free_port(taken)}"
+def test_the_page_says_that_its_token_is_no_longer_valid(local: Local, browser: Browser, tmp_path: Path) -> None:
+    address = f"127.0.0.1:{free_port(set())}"
 
     def serve(token: str) -> "subprocess.Popen[str]":
         argv = [*CORRAL, "--socket", local.socket(1), "web", "--listen", address, "--token-file", str(tmp_path / token)]
         return subprocess.Popen(argv, stdout=subprocess.PIPE, text=True)
 
-    with serve("first") as server, closing(Browser(free_port(taken))) as browser:
+    with serve("first") as server:
         browser.open(line(server))
         until(lambda: "work together" in browser.text("#state"), "the first state")
         server.terminate()
@@ -178,3 +146,39 @@ def test_the_page_says_that_its_token_is_no_longer_valid(local: Local, tmp_path:
             browser.open(url)
             until(lambda: "work together" in browser.text("#state"), "the state again")
             other.terminate()
+    browser.open("about:blank")
+
+
+@pytest.mark.fuse
+def test_an_open_image_shows_with_its_datastore(local: Local, page: Browser, tmp_path: Path) -> None:
+    with (tmp_path / "lun.img").open("wb") as lun:
+        lun.truncate(128 << 20)
+    command("datastore", "add", lun.name, "--name", "vms", local.dir)
+    image = os.open(local.directory / f"node2/mnt-vms/{MARKUP}.raw", os.O_RDWR | os.O_CREAT | os.O_DIRECT)
+    try:
+        os.ftruncate(image, 1 << 30)
+        block = mmap.mmap(-1, 4096)
+        until(lambda: os.pwrite(image, block, 0) and re.search(r"\d ms", page.text("#images")), "its latency")
+        assert f"vms:/{MARKUP}.raw" in page.text("#images")
+        assert page.run("return [document.querySelectorAll('#wall .tile').length, document.images.length]") == [1, 0]
+        assert "vms" in page.text("#datastores")
+    finally:
+        os.close(image)
+
+
+@pytest.mark.fuse
+@up("--nodes=3", "--mount", "--detect=2")
+def test_a_dead_mount_elsewhere_shows_with_its_next_step(local: Local, page: Browser) -> None:
+    second = local.layout.node(2)
+    with (second.mount / MARKUP).open("wb", buffering=0) as file:
+        until(lambda: file.write(b"x") and MARKUP in page.text("#files"), "the busy file of node 2")
+    assert page.run("return document.images.length") == 0
+    local.kill_mount(2)
+    shown = until(lambda: "MOUNT_DEAD" in (text := page.text("main")) and text, "the dead mount")
+    assert f"corral node start 2 --dir {local.directory} --mount" in shown
+    assert f"{second.mount} home\n✕ dead" in shown
+    until(lambda: "members resumed" in page.text("#recoveries"), "the recovery")
+    assert "work together" not in page.text("main")
+    assert page.run("return document.title").startswith("✕")
+    command("node", "start", "2", "--mount", local.dir)
+    until(lambda: "All 3 nodes work together" in page.text("#state"), "the new mount")
