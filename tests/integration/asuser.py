@@ -4,6 +4,7 @@ It loads all modules as root, because the interpreter may be in a place that the
 runs in a child, which saves the time of a start. The result has the exit status and the output of each command.
 """
 
+import gc
 import json
 import os
 import pkgutil
@@ -77,4 +78,5 @@ def run(user: int, words: list[str], *, is_endless: bool) -> tuple[int, str, str
 if __name__ == "__main__":
     commands = json.load(sys.stdin)
     load_all()
+    gc.freeze()  # Otherwise a collection in a child copies all pages.
     json.dump([run(int(sys.argv[1]), words, is_endless=is_endless) for words, is_endless in commands], sys.stdout)

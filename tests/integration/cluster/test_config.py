@@ -12,6 +12,7 @@ import pytest
 from corral.localcluster.cluster import LocalCluster
 from tests.integration.commands import CORRAL, Local, command
 from tests.integration.pages import run_page
+from tests.support.forms import sized
 from tests.support.real.stories import give_up
 
 pytestmark = pytest.mark.slow
@@ -22,7 +23,7 @@ PASSWORD = "fence.devices.spare.parameters.password"
 @pytest.fixture(scope="module")
 def local(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Local]:
     cluster = Local(tmp_path_factory.mktemp("config") / "c")
-    command("up", "--nodes=3", "--detect=3", cluster.dir)
+    command("up", f"--nodes={sized(2, 3)}", "--detect=3", cluster.dir)
     config = cluster.layout.load()
     try:
         yield cluster

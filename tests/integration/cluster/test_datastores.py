@@ -13,14 +13,21 @@ import pytest
 
 from corral.base.causes import HELD
 from corral.deploy.disks.judgement import MARK_AT, mark
-from tests.integration.commands import CORRAL, Local, command, local
+from tests.integration.commands import CORRAL, Local, command
+from tests.integration.reused import clusters, local, up
 from tests.support import manual
+from tests.support.forms import sized
 from tests.support.killing import KILLED
 from tests.support.real.stories import until
 
-__all__ = ["local"]  # a fixture
+__all__ = ["clusters", "local"]  # fixtures
 
-pytestmark = [pytest.mark.slow, pytest.mark.fuse, pytest.mark.parametrize("local", [["--detect=2"]], indirect=True)]
+pytestmark = [pytest.mark.slow, pytest.mark.fuse]
+
+HOSTS = sized(2, 3)
+NODES = range(1, HOSTS + 1)
+on_any_hosts = up(f"--nodes={sized(1, 3)}", "--detect=2")
+on_several_hosts = up(f"--nodes={HOSTS}", "--detect=2")
 
 # This program has the command line of a QEMU, and reads its image as a guest does.
 GUEST = """
@@ -57,6 +64,7 @@ def place(local: Local, node: int, name: str = "vms") -> Path:
     return local.directory / f"node{node}/mnt-{name}"
 
 
+@up("--nodes=3", "--detect=2")
 def test_a_datastore_is_added_grown_stopped_and_removed_while_hosts_come_and_go(local, tmp_path):
     lun = image(tmp_path / 'it\'s a \\ "LUN".img')
     command("node", "kill", "3", local.dir)
@@ -98,6 +106,24 @@ def test_a_datastore_is_added_grown_stopped_and_removed_while_hosts_come_and_go(
     assert (place(local, 4) / "greeting").read_text() == "hello"
 
 
+@on_any_hosts
+def test_a_refused_overwrite_gives_no_right_to_a_later_one(local, tmp_path):
+    lun, small = str(tmp_path / "lun.img"), image(tmp_path / "small.img", 1 << 20)
+    command("gfs", "mkfs", lun, "--table", "local:old", "--size", "128M")
+    (mounted := tmp_path / "old").mkdir()
+    command("--socket", local.socket(1), "gfs", "mount", lun, str(mounted))
+    try:
+        assert "has not unmounted" in refusal(local, "datastore", "add", lun, "--name", "new", "--yes")
+    finally:
+        command("gfs", "umount", str(mounted))
+    with open(lun, "r+b") as file:  # A command with --yes was interrupted after this step.
+        os.pwrite(file.fileno(), mark("local:new", b""), MARK_AT * 4096)
+    assert "come back under the name old" in refusal(local, "datastore", "add", lun, "--name", "new")
+    assert "make the filesystem" in refusal(local, "datastore", "add", small, "--name", "new")
+    assert not any(Path(small).read_bytes())
+
+
+@on_any_hosts
 def test_a_wrong_lun_or_name_changes_nothing(local, tmp_path):
     first, second = image(tmp_path / "first.img"), image(tmp_path / "second.img")
     command("datastore", "add", first, "--name", "vms", local.dir)
@@ -118,22 +144,7 @@ def test_a_wrong_lun_or_name_changes_nothing(local, tmp_path):
     assert list(listed(local)) == ["vms"]
 
 
-def test_a_refused_overwrite_gives_no_right_to_a_later_one(local, tmp_path):
-    lun, small = str(tmp_path / "lun.img"), image(tmp_path / "small.img", 1 << 20)
-    command("gfs", "mkfs", lun, "--table", "local:old", "--size", "128M")
-    (mounted := tmp_path / "old").mkdir()
-    command("--socket", local.socket(1), "gfs", "mount", lun, str(mounted))
-    try:
-        assert "has not unmounted" in refusal(local, "datastore", "add", lun, "--name", "new", "--yes")
-    finally:
-        command("gfs", "umount", str(mounted))
-    with open(lun, "r+b") as file:  # A command with --yes was interrupted after this step.
-        os.pwrite(file.fileno(), mark("local:new", b""), MARK_AT * 4096)
-    assert "come back under the name old" in refusal(local, "datastore", "add", lun, "--name", "new")
-    assert "make the filesystem" in refusal(local, "datastore", "add", small, "--name", "new")
-    assert not any(Path(small).read_bytes())
-
-
+@on_several_hosts
 def test_a_datastore_that_cannot_be_mounted_or_is_frozen_is_named(local, tmp_path):
     lun = image(tmp_path / "lun.img")
     command("datastore", "add", lun, "--name", "vms", local.dir)
@@ -152,6 +163,7 @@ def test_a_datastore_that_cannot_be_mounted_or_is_frozen_is_named(local, tmp_pat
     command("health", local.dir)
 
 
+@on_several_hosts
 def test_a_stopped_datastore_is_repaired_and_a_dead_one_keeps_no_other(local, tmp_path):
     luns = {name: image(tmp_path / f"{name}.img") for name in ("dead", "vms")}
     for name, lun in luns.items():
@@ -159,16 +171,16 @@ def test_a_stopped_datastore_is_repaired_and_a_dead_one_keeps_no_other(local, tm
     (place(local, 1) / "greeting").write_text("hello")
     with (place(local, 2) / "greeting").open():
         assert "is in use by" in refusal(local, "datastore", "stop", "vms")
-    assert len(listed(local)["vms"]["hosts"]) == 3
+    assert len(listed(local)["vms"]["hosts"]) == HOSTS
     with open(luns["vms"], "r+b") as file:
         file.write(bytes(512) + b"LABELONE")
     until(lambda: "another program has written" in command("health", local.dir, check=False).stdout, "GFS-146")
-    command("node", "standby", "3", local.dir)
+    command("node", "standby", str(HOSTS), local.dir)
     command("datastore", "stop", "vms", local.dir)
-    command("node", "resume", "3", local.dir)
+    command("node", "resume", str(HOSTS), local.dir)
     shown = json.loads(command("top", "--once", "--json", local.dir).stdout)["datastores"]
     assert {each["name"]: each["stopped"] for each in shown} == {"dead": False, "vms": True}
-    assert [os.path.ismount(place(local, 3, name)) for name in luns] == [True, False]
+    assert [os.path.ismount(place(local, HOSTS, name)) for name in luns] == [True, False]
     assert "corral datastore start vms" in refusal(local, "datastore", "add", luns["vms"], "--name", "vms")
 
     with open(luns["vms"], "r+b") as file:
@@ -177,27 +189,18 @@ def test_a_stopped_datastore_is_repaired_and_a_dead_one_keeps_no_other(local, tm
     command("gfs", "fsck", "--repair", "--undo", str(tmp_path / "undo"), luns["vms"], check=False)
     program = [sys.executable, "-c", OPENS, luns["vms"], local.socket(1)]
     assert HELD in subprocess.run(program, capture_output=True, text=True, check=False).stderr, "GFS-148"
-    assert "is mounted on 3 of 3 hosts" in command("datastore", "start", "vms", local.dir).stdout
+    assert f"is mounted on {HOSTS} of {HOSTS} hosts" in command("datastore", "start", "vms", local.dir).stdout
 
     command("cluster", "stop", "--yes", local.dir)
     os.unlink(luns["dead"])
     assert "dead" in refusal(local, "cluster", "start")
-    assert [(place(local, node) / "greeting").read_text() for node in (1, 2, 3)] == ["hello"] * 3
+    assert [(place(local, node) / "greeting").read_text() for node in NODES] == ["hello"] * HOSTS
     command("datastore", "add", image(tmp_path / "new.img"), "--name", "new", local.dir)
     command("datastore", "remove", "dead", "--yes", local.dir)
     assert sorted(listed(local)) == ["new", "vms"]
 
 
-def test_of_two_operators_with_one_lun_at_most_one_succeeds(local, tmp_path):
-    lun = image(tmp_path / "lun.img")
-    adding = {
-        name: subprocess.Popen([*CORRAL, "datastore", "add", lun, "--name", name, local.dir], stderr=subprocess.DEVNULL)
-        for name in ("one", "two")
-    }
-    (winner,) = (name for name, process in adding.items() if process.wait(120) == 0)
-    assert {name: len(each["hosts"]) for name, each in listed(local).items()} == {winner: 3}
-
-
+@on_several_hosts
 def test_each_command_is_killed_at_each_step_and_continued(local, tmp_path):
     def killed(*words: str) -> str:
         done = subprocess.run([*KILLED, *words, local.dir], capture_output=True, text=True, timeout=400)
@@ -205,27 +208,48 @@ def test_each_command_is_killed_at_each_step_and_continued(local, tmp_path):
         return done.stdout or done.stderr
 
     def mounted() -> int:
-        return sum(os.path.ismount(place(local, node)) for node in (1, 2, 3))
+        return sum(os.path.ismount(place(local, node)) for node in NODES)
 
     adding = ["datastore", "add", lun := image(tmp_path / "lun.img"), "--name", "vms"]
     for inside in ("write a mark", "make the filesystem"):
         with subprocess.Popen([*CORRAL, *adding, local.dir], stderr=subprocess.PIPE, text=True) as first:
             assert any(inside in line for line in first.stderr)
             first.kill()
-    assert "is mounted on 3 of 3 hosts" in killed(*adding)
+    assert f"is mounted on {HOSTS} of {HOSTS} hosts" in killed(*adding)
     (place(local, 1) / "greeting").write_text("hello")
     image(Path(lun), 256 << 20)
     assert "stays at 256 MiB" in killed("datastore", "grow", "vms")
     assert ("is stopped" in killed("datastore", "stop", "vms"), mounted()) == (True, 0)
-    assert "is mounted on 3 of 3 hosts" in killed("datastore", "start", "vms")
+    assert f"is mounted on {HOSTS} of {HOSTS} hosts" in killed("datastore", "start", "vms")
     assert ("is stopped" in killed("cluster", "stop", "--yes"), mounted()) == (True, 0)
-    assert ("runs on 3 of 3" in killed("cluster", "start"), mounted()) == (True, 3)
-    assert (place(local, 3) / "greeting").read_text() == "hello"
+    assert (f"runs on {HOSTS} of {HOSTS}" in killed("cluster", "start"), mounted()) == (True, HOSTS)
+    assert (place(local, HOSTS) / "greeting").read_text() == "hello"
     assert "there is no datastore 'vms'" in killed("datastore", "remove", "vms", "--yes")
     assert (listed(local), mounted()) == ({}, 0)
     command("gfs", "fsck", lun)
 
 
+@on_several_hosts
+def test_the_page_of_the_manual_works(local, tmp_path):
+    (script,) = re.findall(r"```sh\n(.*?)```", manual.page("datastores.md").read_text(), re.DOTALL)
+    environment = os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+    script = script.replace("--dir try", local.dir).replace("try/", f"{local.directory}/")
+    done = subprocess.run(["bash", "-ec", script], cwd=tmp_path, env=environment, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+
+
+@on_several_hosts
+def test_of_two_operators_with_one_lun_at_most_one_succeeds(local, tmp_path):
+    lun = image(tmp_path / "lun.img")
+    adding = {
+        name: subprocess.Popen([*CORRAL, "datastore", "add", lun, "--name", name, local.dir], stderr=subprocess.DEVNULL)
+        for name in ("one", "two")
+    }
+    (winner,) = (name for name, process in adding.items() if process.wait(120) == 0)
+    assert {name: len(each["hosts"]) for name, each in listed(local).items()} == {winner: HOSTS}
+
+
+@on_several_hosts
 @pytest.mark.root
 def test_the_tools_show_the_space_and_the_latency_of_images(local, tmp_path):
     command("datastore", "add", image(tmp_path / "lun.img"), "--name", "vms", local.dir)
@@ -267,11 +291,3 @@ def test_the_tools_show_the_space_and_the_latency_of_images(local, tmp_path):
     command("gfs", "quota", "on", str(home))
     command("gfs", "quota", "set", "--directory", str(home / "private"), "--size", "8500K")
     until(lambda: "QUOTA_NEARLY_FULL" in command("health", local.dir, check=False).stdout, "the warning", 120)
-
-
-def test_the_page_of_the_manual_works(local, tmp_path):
-    (script,) = re.findall(r"```sh\n(.*?)```", manual.page("datastores.md").read_text(), re.DOTALL)
-    environment = os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
-    script = script.replace("--dir try", local.dir).replace("try/", f"{local.directory}/")
-    done = subprocess.run(["bash", "-ec", script], cwd=tmp_path, env=environment, capture_output=True, text=True)
-    assert done.returncode == 0, done.stderr

@@ -6,6 +6,7 @@ runs only if it has a main part. A text block right after a Python block is what
 tests/conformance runs the programs that need a partner, and the package in examples/ from which the guide quotes.
 """
 
+import json
 import os
 import re
 import subprocess
@@ -18,6 +19,7 @@ import pytest
 
 from tests.integration.localdisk import cluster_with_disk
 from tests.support import manual
+from tests.support.forms import sized
 from tests.support.real.stories import give_up
 
 pytestmark = pytest.mark.slow
@@ -27,6 +29,8 @@ PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *manual.PAGES]
 BLOCK = re.compile(r"^```(\w+)\n(.*?)^```$(?:\n\n^```text\n(.*?)^```$)?", re.MULTILINE | re.DOTALL)
 FILE = re.compile(r"# (\w+\.py)\n")
 SECONDS = 120
+# These pages have many short examples, which run in forks. Each example of another page starts a new Python.
+FORKED = sized(("lock-flags.md:", "locks.md:", "messages.md:", "recipes.md:"), ())
 
 
 class Block(NamedTuple):
@@ -59,17 +63,32 @@ def run(arguments: list[str], directory: Path, **more: str) -> str:
     done = subprocess.run(
         arguments, cwd=directory, env=environment, capture_output=True, text=True, timeout=SECONDS, check=False
     )
+    return output_of(done)
+
+
+def output_of(done: subprocess.CompletedProcess[str]) -> str:
     assert done.returncode == 0, f"{done.stdout[-2000:]}\n{done.stderr[-2000:]}"
     assert "Traceback" not in done.stderr, done.stderr
     return done.stdout
 
 
-def run_block(block: Block, directory: Path, **more: str) -> None:
+@pytest.fixture(scope="module")
+def forks() -> Iterator[subprocess.Popen[str]]:
+    argv = [sys.executable, "-P", "-W", "error", Path(__file__).with_name("examples.py")]
+    with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as server:
+        yield server
+
+
+def run_block(block: Block, forks: subprocess.Popen[str], directory: Path, **more: str) -> None:
     if "import pandas" in block.code:
         pytest.importorskip("pandas", reason="needs the package pandas")
     for name, text in block.files.items():
         (directory / name).write_text(text)
-    printed = run([sys.executable, "-W", "error", "-c", block.code], directory, **more)
+    if block.name.startswith(FORKED):
+        print(json.dumps([block.code, str(directory), more, SECONDS]), file=forks.stdin, flush=True)
+        printed = output_of(subprocess.CompletedProcess(block.name, *json.loads(forks.stdout.readline())))
+    else:
+        printed = run([sys.executable, "-W", "error", "-c", block.code], directory, **more)
     assert block.prints is None or printed == block.prints
 
 
@@ -84,8 +103,8 @@ def connects(block: Block) -> bool:
 
 
 @pytest.mark.parametrize("block", [b for b in blocks("python") if not connects(b)], ids=lambda b: b.name)
-def test_examples_that_stand_alone(block: Block, tmp_path: Path) -> None:
-    run_block(block, tmp_path)
+def test_examples_that_stand_alone(block: Block, forks: subprocess.Popen[str], tmp_path: Path) -> None:
+    run_block(block, forks, tmp_path)
 
 
 @pytest.mark.fuse
@@ -101,9 +120,9 @@ def test_the_first_steps(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("block", [b for b in blocks("python") if connects(b)], ids=lambda b: b.name)
-def test_examples_that_connect(block: Block, socket: str, tmp_path: Path) -> None:
+def test_examples_that_connect(block: Block, forks: subprocess.Popen[str], socket: str, tmp_path: Path) -> None:
     (tmp_path / "try").symlink_to(Path(socket).parents[1])
-    run_block(block, tmp_path, CORRAL_SOCKET=socket)
+    run_block(block, forks, tmp_path, CORRAL_SOCKET=socket)
 
 
 def test_numbers_of_the_first_example_come_once(socket: str, tmp_path: Path) -> None:

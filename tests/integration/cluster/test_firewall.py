@@ -1,7 +1,6 @@
 """docs/install/firewall.md with real processes: each node has a network namespace whose firewall drops all else."""
 
 import json
-import os
 import re
 import subprocess
 from pathlib import Path
@@ -11,7 +10,7 @@ from msgspec.structs import replace
 
 from corral.base.errors import ClusterError
 from corral.ipc.log import HISTORY
-from tests.integration.commands import CORRAL
+from tests.integration.commands import command
 from tests.support.real.netns import Network
 from tests.support.real.stories import Mounted
 
@@ -35,9 +34,7 @@ def shell(network, node, script):
 
 
 def corral(mounted, node, *words):
-    command = [*CORRAL, *words]
-    environment = {**os.environ, "CORRAL_SOCKET": str(mounted.layout.node(node).socket)}
-    return subprocess.run(command, env=environment, capture_output=True, text=True, timeout=60, check=False).stdout
+    return command(f"--socket={mounted.layout.node(node).socket}", *words, check=False).stdout
 
 
 def rounds(mounted):

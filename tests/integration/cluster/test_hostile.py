@@ -35,11 +35,11 @@ from corral.localcluster.cluster import LocalCluster, ask
 from corral.localcluster.layout import Layout, free_port, make
 from corral.mount import processes
 from corral.real.net.stream import GREETING
+from tests.integration.commands import command
 from tests.support.real.stories import until
 
 pytestmark = pytest.mark.slow
 
-CORRAL = [sys.executable, "-m", "corral.cli.main"]
 RSS_GROWTH_MAX = 48 << 20
 
 
@@ -305,8 +305,8 @@ def test_the_command_line_answers_with_a_sentence(
     cluster: LocalCluster, tmp_path: Path, arguments: str, status: int, said: str
 ) -> None:
     names = {"new": tmp_path / "new", "socket": cluster.files(1).socket, "dir": cluster.layout.root}
-    argv = [*CORRAL, "--socket=/nonexistent/socket", *arguments.format(**names).split()]
-    done = subprocess.run(argv, capture_output=True, text=True, timeout=60, stdin=subprocess.DEVNULL, check=False)
+    argv = ["--socket=/nonexistent/socket", *arguments.format(**names).split()]
+    done = command(*argv, check=False)
     assert said in done.stderr
     assert "Traceback" not in done.stderr
     assert done.returncode == status
@@ -318,6 +318,6 @@ def test_the_command_line_answers_with_a_sentence(
     ["cman status", "cman groups", "cman timing", "cman history", "fence status", "fence check", "status --dir {dir}"],
 )
 def test_every_report_is_also_json(cluster: LocalCluster, arguments: str) -> None:
-    argv = [*CORRAL, f"--socket={cluster.files(1).socket}", *arguments.format(dir=cluster.layout.root).split()]
-    done = subprocess.run([*argv, "--json"], capture_output=True, text=True, timeout=60, check=True)
+    argv = [f"--socket={cluster.files(1).socket}", *arguments.format(dir=cluster.layout.root).split()]
+    done = command(*argv, "--json")
     assert done.stdout.lstrip()[0] in "[{"

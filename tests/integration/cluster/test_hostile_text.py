@@ -72,7 +72,8 @@ def local(tmp_path_factory):
 
 
 def run(*arguments):
-    return subprocess.run([*CORRAL, *arguments], stdout=subprocess.PIPE, stderr=subprocess.STDOUT, timeout=120).stdout
+    done = command(*arguments, check=False)
+    return f"{done.stdout}\n{done.stderr}".encode()
 
 
 def on_terminal(*arguments, wanted):

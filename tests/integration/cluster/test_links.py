@@ -1,11 +1,8 @@
 """The guide page "Add a second network" on real nodes in namespaces, while programs write to the mounts."""
 
 import json
-import os
 import re
 import shlex
-import subprocess
-import sys
 from collections.abc import Iterator
 from itertools import pairwise
 from pathlib import Path
@@ -14,6 +11,8 @@ import pytest
 from msgspec.structs import replace
 
 from corral.config.schema import ClusterConfig
+from tests.integration.commands import command
+from tests.support.forms import sized
 from tests.support.real.netns import Network
 from tests.support.real.stories import Mounted, Work, until
 
@@ -50,14 +49,7 @@ def mounted(network: Network, tmp_path: Path) -> Iterator[Mounted]:
 
 
 def corral(mounted: Mounted, line: str, *, check: bool = True) -> str:
-    done = subprocess.run(
-        [sys.executable, "-m", "corral.cli.main", *shlex.split(line)[1:]],
-        env={**os.environ, "CORRAL_SOCKET": str(mounted.layout.node(1).socket)},
-        cwd=mounted.layout.root,
-        capture_output=True,
-        text=True,
-        check=False,
-    )
+    done = command(f"--socket={mounted.layout.node(1).socket}", *shlex.split(line)[1:], check=False)
     assert not check or done.returncode == 0, f"{line}: {done.stdout}{done.stderr}"
     return done.stdout + done.stderr
 
@@ -77,7 +69,7 @@ def longest_pause(work: Work, since: int) -> float:
 
 
 def test_links_are_added_cut_and_removed_under_load(mounted: Mounted, network: Network) -> None:
-    with mounted.work() as work:
+    with mounted.work(rest=sized(0.3, 0)) as work:
         shown = [corral(mounted, line) for line in ADD]
         assert "10.0.1.3:7400" in shown[1]
         work.goes_on(*NODES)

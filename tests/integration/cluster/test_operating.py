@@ -39,17 +39,29 @@ with corral.sync.connect(sys.argv[1]) as cluster:
 
 
 @pytest.fixture(scope="module")
-def one() -> Iterator[Local]:
+def made() -> Iterator[Local]:
     """A cluster of one node with a mounted filesystem, below directories that every user may enter."""
     root = Path(tempfile.mkdtemp(prefix="corral-operating-"))
     root.chmod(0o755)
     cluster = Local(root / "c")
     try:
-        command("up", "--nodes=1", "--mount", "--size=256M", cluster.dir)
+        command("up", "--nodes=1", "--mount", "--size=128M", cluster.dir)
         yield cluster
     finally:
         LocalCluster(cluster.layout, cluster.layout.load(), lambda _: None).abandon()
         shutil.rmtree(root)
+
+
+@pytest.fixture
+def one(made: Local) -> Local:
+    """Its corrald runs. The fixtures `mounted` and `unmounted` decide about the mount."""
+    command("up", made.dir)
+    return made
+
+
+@pytest.fixture
+def mounted(one: Local) -> None:
+    command("up", "--mount", one.dir)
 
 
 def test_a_user_of_the_sockets_group_takes_locks(one: Local) -> None:
@@ -63,6 +75,7 @@ def test_a_user_of_the_sockets_group_takes_locks(one: Local) -> None:
     assert files.state.stat().st_mode & 0o777 == 0o700
 
 
+@pytest.mark.usefixtures("mounted")
 def test_a_second_corrald_with_the_same_state_directory_ends_and_kills_nothing(one: Local) -> None:
     """An enabled unit may start it beside one that was started by hand, again and again."""
     files = one.layout.node(1)
@@ -79,6 +92,7 @@ def test_a_second_corrald_with_the_same_state_directory_ends_and_kills_nothing(o
     assert "another corrald runs with this state directory" in done.stderr
 
 
+@pytest.mark.usefixtures("mounted")
 def test_the_clients_of_a_corrald_do_not_notice_a_second_one_with_the_same_socket(one: Local, tmp_path: Path) -> None:
     def files() -> list[tuple[str, int]]:
         return sorted((entry.name, entry.inode()) for entry in os.scandir(socket.parent))
@@ -112,10 +126,10 @@ def by_mount_program(helpers: Path, script: str, *arguments: Path | str) -> "sub
 def unmounted(one: Local) -> Iterator[Path]:
     """Its mountpoint, with nothing mounted there before and after."""
     mount = one.layout.node(1).mount
-    subprocess.run(["umount", mount], check=True)
+    if mounted_at(str(mount)) is not None:
+        subprocess.run(["umount", mount], check=True)
     yield mount
     subprocess.run(["umount", mount], check=False)
-    command("up", "--nodes=1", "--mount", one.dir)
 
 
 def mount_by_hand(cluster: Local, *options: str) -> "subprocess.CompletedProcess[str]":
@@ -127,6 +141,67 @@ def is_mounted(cluster: Local) -> bool:
     status = json.loads(command("status", cluster.dir, "--json").stdout)["nodes"]["1"]
     assert not status["dead_mount"]
     return bool(status["mounted"])
+
+
+@pytest.mark.usefixtures("mounted")
+def test_a_disk_that_another_machine_has_mounted_is_neither_repaired_nor_formatted(one: Local) -> None:
+    """Loop devices stand for the disk on other machines, where no process has it open."""
+    commands = ("fsck", "--repair"), ("mkfs", "--table=other:data", "--yes")
+    devices: list[str] = []
+    try:
+        for _ in commands:
+            made = subprocess.run(
+                ["losetup", "-f", "--show", one.layout.disk], capture_output=True, text=True, check=False
+            )
+            if made.returncode != 0:
+                pytest.skip(f"no loop device to be had: {made.stderr.strip()}")
+            devices.append(made.stdout.strip())
+        tries = [
+            subprocess.Popen([*CORRAL, "gfs", *arguments, device], stderr=subprocess.PIPE, text=True)
+            for arguments, device in zip(commands, devices, strict=True)
+        ]
+        errors = [process.communicate(timeout=90)[1] for process in tries]
+        assert [process.returncode for process in tries] == [1, 1]
+        mounted, other = "a node of cluster 'local' has it mounted", "another `corral gfs mkfs` or"
+        assert any(mounted in error for error in errors)
+        assert all(mounted in error or other in error for error in errors)
+    finally:
+        for device in devices:
+            subprocess.run(["losetup", "--detach", device], check=True)
+
+
+@pytest.mark.usefixtures("mounted")
+def test_what_a_container_still_uses_does_not_keep_a_node_from_mounting_again(one: Local) -> None:
+    mount = one.layout.node(1).mount
+    use = f"exec 3> {mount}/log; echo ready; exec cat >&3"
+    argv = ["unshare", "--mount", "--propagation=private", "sh", "-c", use]
+    with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as container:
+        assert container.stdin is not None
+        assert container.stdout is not None
+        assert container.stdout.readline() == "ready\n"
+        subprocess.run(["umount", mount], check=True)
+        assert not is_mounted(one)
+        container.stdin.write(words := "written after umount\n")  # as with any other filesystem
+        container.stdin.flush()
+        output = Path(f"/proc/{container.pid}/fdinfo/1")
+        until(lambda: f"pos:\t{len(words)}\n" in output.read_text(), "the container to write")
+        done = mount_by_hand(one)
+        assert done.returncode == 0, done.stderr
+        assert f"other mount namespaces (of process {container.pid})" in done.stderr
+        assert (mount / "log").read_text() == words
+
+
+@pytest.mark.usefixtures("mounted")
+def test_a_mount_that_a_container_shares_ends_in_order_with_its_node(one: Local) -> None:
+    argv = ["unshare", "--mount", "--propagation=private", "sh", "-c", "echo ready; exec sleep 100"]
+    with subprocess.Popen(argv, stdout=subprocess.PIPE, text=True) as container:
+        assert container.stdout is not None
+        assert container.stdout.readline() == "ready\n"
+        (one.layout.node(1).mount / "last").write_text("words")
+        assert "killed" not in command("node", "stop", "1", one.dir).stderr
+        container.kill()
+    command("node", "start", "1", one.dir)
+    assert (one.layout.node(1).mount / "last").read_text() == "words"
 
 
 def test_a_mount_made_by_hand_is_known_and_left_alone(one: Local, unmounted: Path) -> None:
@@ -154,38 +229,6 @@ def test_a_forgotten_file_below_the_mountpoint_is_hidden_and_reported(one: Local
     assert not (unmounted / "forgotten").exists()
     subprocess.run(["umount", unmounted], check=True)
     (unmounted / "forgotten").unlink()
-
-
-def test_what_a_container_still_uses_does_not_keep_a_node_from_mounting_again(one: Local) -> None:
-    mount = one.layout.node(1).mount
-    use = f"exec 3> {mount}/log; echo ready; exec cat >&3"
-    argv = ["unshare", "--mount", "--propagation=private", "sh", "-c", use]
-    with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as container:
-        assert container.stdin is not None
-        assert container.stdout is not None
-        assert container.stdout.readline() == "ready\n"
-        subprocess.run(["umount", mount], check=True)
-        assert not is_mounted(one)
-        container.stdin.write(words := "written after umount\n")  # as with any other filesystem
-        container.stdin.flush()
-        output = Path(f"/proc/{container.pid}/fdinfo/1")
-        until(lambda: f"pos:\t{len(words)}\n" in output.read_text(), "the container to write")
-        done = mount_by_hand(one)
-        assert done.returncode == 0, done.stderr
-        assert f"other mount namespaces (of process {container.pid})" in done.stderr
-        assert (mount / "log").read_text() == words
-
-
-def test_a_mount_that_a_container_shares_ends_in_order_with_its_node(one: Local) -> None:
-    argv = ["unshare", "--mount", "--propagation=private", "sh", "-c", "echo ready; exec sleep 100"]
-    with subprocess.Popen(argv, stdout=subprocess.PIPE, text=True) as container:
-        assert container.stdout is not None
-        assert container.stdout.readline() == "ready\n"
-        (one.layout.node(1).mount / "last").write_text("words")
-        assert "killed" not in command("node", "stop", "1", one.dir).stderr
-        container.kill()
-    command("node", "start", "1", one.dir)
-    assert (one.layout.node(1).mount / "last").read_text() == "words"
 
 
 def test_mount_8_mounts_remounts_and_unmounts(one: Local, unmounted: Path, tmp_path: Path) -> None:
@@ -240,32 +283,6 @@ def test_a_read_only_mount_writes_nothing_to_the_disk(one: Local, unmounted: Pat
     assert list(unmounted.iterdir()) is not None
     command("gfs", "umount", str(unmounted))
     assert one.layout.disk.read_bytes() == before
-
-
-def test_a_disk_that_another_machine_has_mounted_is_neither_repaired_nor_formatted(one: Local) -> None:
-    """Loop devices stand for the disk on other machines, where no process has it open."""
-    commands = ("fsck", "--repair"), ("mkfs", "--table=other:data", "--yes")
-    devices: list[str] = []
-    try:
-        for _ in commands:
-            made = subprocess.run(
-                ["losetup", "-f", "--show", one.layout.disk], capture_output=True, text=True, check=False
-            )
-            if made.returncode != 0:
-                pytest.skip(f"no loop device to be had: {made.stderr.strip()}")
-            devices.append(made.stdout.strip())
-        tries = [
-            subprocess.Popen([*CORRAL, "gfs", *arguments, device], stderr=subprocess.PIPE, text=True)
-            for arguments, device in zip(commands, devices, strict=True)
-        ]
-        errors = [process.communicate(timeout=90)[1] for process in tries]
-        assert [process.returncode for process in tries] == [1, 1]
-        mounted, other = "a node of cluster 'local' has it mounted", "another `corral gfs mkfs` or"
-        assert any(mounted in error for error in errors)
-        assert all(mounted in error or other in error for error in errors)
-    finally:
-        for device in devices:
-            subprocess.run(["losetup", "--detach", device], check=True)
 
 
 def test_umount_8_waits_until_everything_is_on_the_disk(one: Local, unmounted: Path, tmp_path: Path) -> None:
@@ -330,6 +347,7 @@ def test_an_unmount_names_what_may_be_missing_after_the_death_of_the_mount(one: 
     assert "had ended before; data that programs wrote without fsync just before that may be lost" in errors
 
 
+@pytest.mark.usefixtures("mounted")  # This mount replays the journal that an earlier test has left.
 @pytest.mark.parametrize("by", ["umount", "stop"])
 def test_an_unmount_fails_when_not_everything_is_on_the_disk(one: Local, unmounted: Path, by: str) -> None:
     """The process of the mount cannot write beyond the first bytes of the image any more, as with a broken device."""
@@ -350,6 +368,7 @@ def test_an_unmount_fails_when_not_everything_is_on_the_disk(one: Local, unmount
     assert "file data cannot be written" in log.read_text()
 
 
+@pytest.mark.usefixtures("mounted")
 def test_what_was_written_just_before_a_node_leaves_is_there_afterwards(one: Local) -> None:
     note = one.layout.node(1).mount / "note"
     note.write_text("not synced")
@@ -358,6 +377,7 @@ def test_what_was_written_just_before_a_node_leaves_is_there_afterwards(one: Loc
     assert note.read_text() == "not synced"
 
 
+@pytest.mark.usefixtures("mounted")
 def test_polling_can_be_turned_off_for_mounts_and_the_lock_service(one: Local) -> None:
     def may_poll() -> list[bool]:
         with sync.connect(one.socket(1)) as cluster:

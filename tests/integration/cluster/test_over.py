@@ -4,7 +4,6 @@ import json
 import os
 import signal
 import subprocess
-import sys
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -27,33 +26,25 @@ SECONDS = 40.0
 WHY = Underlay.missing("corosync")
 
 
-def corral(*arguments: str) -> str:
-    done = subprocess.run(
-        [sys.executable, "-m", "corral.cli.main", *arguments], capture_output=True, text=True, check=False
-    )
-    assert done.returncode == 0, done.stderr
-    return done.stdout
-
-
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     """Its tests come last, so that it does not run beside the others."""
     if WHY:
         pytest.skip(WHY)
     directory = tmp_path_factory.mktemp("over") / "cluster"
-    corral("up", "--nodes", "3", "--dir", str(directory), "--over", "corosync")
+    command("up", "--nodes", "3", "--dir", str(directory), "--over", "corosync")
     layout = Layout(directory)
     try:
         yield LocalCluster(layout, layout.load(), lambda line: None)
     finally:
-        corral("down", "--dir", str(directory))
+        command("down", "--dir", str(directory))
 
 
 def until(what: str, condition: Callable[[], bool]) -> None:
     deadline = time.monotonic() + SECONDS
     while not condition():
         assert time.monotonic() < deadline, what
-        time.sleep(0.1)
+        time.sleep(0.4)
 
 
 def members(cluster: LocalCluster, node: int) -> list[int]:
@@ -72,10 +63,10 @@ def test_a_node_is_added_without_a_stop(tmp_path: Path) -> None:
         pytest.skip(WHY)
     layout = Layout(tmp_path / "grown")
     try:
-        corral("up", "--nodes", "2", "--dir", str(layout.root), "--over", "corosync")
+        command("up", "--nodes", "2", "--dir", str(layout.root), "--over", "corosync")
         two = LocalCluster(layout, layout.load(), lambda line: None)
         before = two.corrald(1), two.corrald(2), daemon(two, 1)
-        corral("node", "add", "--dir", str(layout.root))
+        command("node", "add", "--dir", str(layout.root))
         three = LocalCluster(layout, layout.load(), lambda line: None)
         until("node 3 to join", lambda: members(three, 1) == [1, 2, 3])
         assert (three.corrald(1), three.corrald(2), daemon(three, 1)) == before
@@ -83,7 +74,7 @@ def test_a_node_is_added_without_a_stop(tmp_path: Path) -> None:
         three.kill(1)
         until("the new node to give its vote", lambda: members(three, 2) == [2, 3])
     finally:
-        corral("down", "--dir", str(layout.root))
+        command("down", "--dir", str(layout.root))
 
 
 def kill_in(space: str, program: str) -> None:
@@ -100,7 +91,7 @@ def test_one_of_two_nodes_continues_alone(tmp_path: Path, provider: str) -> None
         pytest.skip(why)
     directory = tmp_path / "two"
     try:
-        corral("up", "--nodes", "2", "--dir", str(directory), "--over", provider)
+        command("up", "--nodes", "2", "--dir", str(directory), "--over", provider)
         two = LocalCluster(Layout(directory), Layout(directory).load(), lambda line: None)
         if provider == "heartbeat":
             assert "cannot get a new node" in command("node", "add", f"--dir={directory}", check=False).stderr
@@ -108,7 +99,8 @@ def test_one_of_two_nodes_continues_alone(tmp_path: Path, provider: str) -> None
         two.kill(1)
         until("node 2 to go on alone", lambda: members(two, 2) == [2])
     finally:
-        corral("down", "--dir", str(directory))
+        command("down", "--dir", str(directory))
+    assert not list(Path("/run/netns").glob(f"{Underlay.of(tmp_path, two.config).name}*")), "a namespace is left"
 
 
 @pytest.mark.parametrize("provider", ["corosync", "heartbeat"])
@@ -121,17 +113,17 @@ def test_up_starts_a_daemon_that_has_ended_below_a_running_corrald(tmp_path: Pat
     write(replace(config, cman=replace(config.cman, two_node=False)), layout.config)
     up = "up", "--nodes", "2", "--dir", str(layout.root)
     try:
-        corral(*up)
+        command(*up)
         two = LocalCluster(layout, layout.load(), lambda line: None)
         kept = two.corrald(2)
         kill_in(f"{Underlay.of(tmp_path, two.config).name}-2", provider)
         until("the end of the daemon", lambda: processes.read_pid_file(layout.underlay / "node2.pid") is None)
         until("node 1 to be alone", lambda: members(two, 1) == [])
-        corral(*up)
+        command(*up)
         until("both nodes to be members", lambda: members(two, 1) == [1, 2])
         assert two.corrald(2) == kept
     finally:
-        corral("down", "--dir", str(layout.root))
+        command("down", "--dir", str(layout.root))
 
 
 @pytest.mark.parametrize("step", ["bridge", "address"])
@@ -159,16 +151,6 @@ def test_an_interrupted_start_leaves_no_incomplete_namespace(
         underlay.stop()
 
 
-def test_no_namespace_is_left(tmp_path: Path) -> None:
-    if WHY:
-        pytest.skip(WHY)
-    before = set(Path("/run/netns").iterdir()) if Path("/run/netns").exists() else set()
-    corral("up", "--nodes", "1", "--dir", str(tmp_path / "one"), "--over", "corosync")
-    corral("down", "--dir", str(tmp_path / "one"))
-    left = {path.name for path in set(Path("/run/netns").iterdir()) - before}
-    assert not any(name.startswith(Underlay.of(tmp_path, Layout(tmp_path / "one").load()).name) for name in left)
-
-
 def test_a_killed_corrald_is_fenced_and_returns(cluster: LocalCluster) -> None:
     cluster.kill(3)
     until("the others to go on without node 3", lambda: members(cluster, 1) == [1, 2])
@@ -189,13 +171,6 @@ def test_a_node_whose_corosync_hangs_is_fenced_and_returns(cluster: LocalCluster
     until("node 2 to return", lambda: members(cluster, 1) == [1, 2, 3])
 
 
-def test_a_corosync_that_has_ended_is_named_in_the_status(cluster: LocalCluster) -> None:
-    processes.send(daemon(cluster, 1), signal.SIGKILL)
-    until("the others to go on without node 1", lambda: members(cluster, 2) == [2, 3])
-    cluster.start(1)  # starts corosync, too
-    until("node 1 to return", lambda: members(cluster, 2) == [1, 2, 3])
-
-
 @pytest.mark.skipif(why_no_fuse() is not None, reason=str(why_no_fuse()))
 def test_a_daemon_does_not_keep_a_filesystem_in_use_that_is_unmounted(cluster: LocalCluster, tmp_path: Path) -> None:
     """It runs in a mount namespace that begins with a copy of every mount."""
@@ -203,13 +178,13 @@ def test_a_daemon_does_not_keep_a_filesystem_in_use_that_is_unmounted(cluster: L
         server = Server(mountpoint)
         processes.send(daemon(cluster, 1), signal.SIGKILL)
         until("the others to go on without node 1", lambda: members(cluster, 2) == [2, 3])
-        cluster.start(1)
+        cluster.start(1)  # starts corosync, too
         server.unmount()
     until("node 1 to return", lambda: members(cluster, 2) == [1, 2, 3])
 
 
 def test_the_states_of_nodes_are_listed(cluster: LocalCluster) -> None:
     socket = str(cluster.files(1).socket)
-    listed = json.loads(corral("--socket", socket, "cman", "nodes", "--json"))
+    listed = json.loads(command("--socket", socket, "cman", "nodes", "--json").stdout)
     assert listed["provider"] == "corosync"
     assert [node["state"] for node in listed["nodes"]] == ["UP"] * 3

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from corral.config.schema import ClusterConfig
 from corral.ipc.log import HISTORY
+from tests.support.forms import sized
 from tests.support.real.netns import Network
 from tests.support.real.stories import DETECT, RECOVER, Mounted, Work, until
 
@@ -21,6 +22,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.fuse, pytest.mark.
 FENCE_DELAY = 3 * DETECT
 PATIENT = 2  # the node that is not fenced before it has had the time to come back
 PATIENT_DELAY = 6 * RECOVER
+REST = sized(DETECT / 3, 0)  # Each application still begins a change between a cut and its detection.
 
 
 @pytest.fixture(scope="module")
@@ -92,7 +94,7 @@ def comes_back(mounted: Mounted, network: Network, node: int) -> None:
 
 
 def test_a_node_that_can_only_send_stops_and_is_fenced(mounted: Mounted, network: Network) -> None:
-    with mounted.work() as work:
+    with mounted.work(rest=REST) as work:
         since = now()
         network.cut([1, 2], 3)
         mounted.wait(1, [1, 2])
@@ -103,7 +105,7 @@ def test_a_node_that_can_only_send_stops_and_is_fenced(mounted: Mounted, network
 
 
 def test_a_node_that_can_only_receive_stops_and_is_fenced(mounted: Mounted, network: Network) -> None:
-    with mounted.work() as work:
+    with mounted.work(rest=REST) as work:
         since = now()
         for other in (1, 2):
             network.cut([3], other)
@@ -114,12 +116,12 @@ def test_a_node_that_can_only_receive_stops_and_is_fenced(mounted: Mounted, netw
         work.check(3)
 
 
-@pytest.mark.parametrize("alone", [1, 3])  # 1 coordinates while it is there
+@pytest.mark.parametrize("alone", sized([1], [1, 3]))  # 1 coordinates while it is there
 def test_a_node_without_quorum_stops_is_fenced_and_joins_when_the_network_is_whole(
     mounted: Mounted, network: Network, alone: int
 ) -> None:
     others = [node for node in mounted.config.node_ids if node != alone]
-    with mounted.work() as work:
+    with mounted.work(rest=REST) as work:
         since = now()
         part(network, alone, others)
         mounted.wait(others[0], others)
@@ -146,7 +148,7 @@ def part(network: Network, alone: int, others: list[int]) -> None:
 def test_a_node_that_is_back_before_it_is_fenced_ends_its_mount_and_joins_clean(
     mounted: Mounted, network: Network
 ) -> None:
-    with mounted.work() as work:
+    with mounted.work(rest=REST) as work:
         since = now()
         before = mounted.status(PATIENT)["incarnation"]
         old = mounted.mount_process(PATIENT)
@@ -194,7 +196,7 @@ def test_of_two_mounts_that_cannot_talk_one_is_evicted_and_the_others_go_on(
 
 
 def test_two_nodes_between_which_only_heartbeats_pass_part(mounted: Mounted, network: Network) -> None:
-    with mounted.work() as work:
+    with mounted.work(rest=REST) as work:
         network.cut_sessions(1, 3)
         mounted.wait(1, [1, 2])
         work.stopped(3)

@@ -23,14 +23,19 @@ from corral.monitor.health import unreachable, verdict_of
 from corral.monitor.snapshot import snapshot_at
 from corral.monitor.verdict import Verdict
 from corral.real import reserve
+from tests.integration.commands import command
+from tests.support.forms import sized
 from tests.support.real.stories import TIMEOUT, Mounted, until
 
 pytestmark = [pytest.mark.root, pytest.mark.fuse]
 
+# The stories about the replay of a journal work without a rest, so that their fault hits requests in flight.
+REST = sized(0.15, 0)
+
 
 @pytest.fixture(scope="module")
 def made(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Mounted]:
-    mounted = Mounted(tmp_path_factory.mktemp("stories") / "c")
+    mounted = Mounted(tmp_path_factory.mktemp("stories") / "c", size=sized(128, 256) << 20)
     try:
         yield mounted
     finally:
@@ -62,7 +67,7 @@ def test_a_corrald_paused_for_3_s_is_fenced_and_its_mount_never_writes_again(mou
             with pytest.raises(corral.LockLost):
                 await held.unlock()
 
-    with mounted.work() as work:
+    with mounted.work(rest=REST) as work:
         asyncio.run(hold_a_lock_through_it())
         mounted.wait(1, [1, 3])
         work.stopped(2)
@@ -74,7 +79,7 @@ def test_a_corrald_paused_for_3_s_is_fenced_and_its_mount_never_writes_again(mou
 
 
 def test_a_corrald_restarted_under_a_live_mount_ends_that_mount_and_rejoins_clean(mounted: Mounted) -> None:
-    with mounted.work() as work:
+    with mounted.work(rest=REST) as work:
         before = mounted.status(2)["incarnation"]
         old = mounted.mount_process(2)
         assert old is not None
@@ -143,7 +148,7 @@ def test_a_mount_that_meets_a_bug_ends_at_once_and_the_others_go_on(
     with monkeypatch.context() as patch:
         patch.setenv("PYTHONPATH", f"{tmp_path}:{os.environ.get('PYTHONPATH', '')}")
         mounted.mount_again(3)
-    with mounted.work() as work:
+    with mounted.work(rest=REST) as work:
         busy = os.open(mounted.mount(3) / "unlucky", os.O_RDWR | os.O_CREAT)
         os.write(busy, b"x" * 10_000)
         with (tmp_path / "seen").open("wb") as seen:
@@ -179,15 +184,13 @@ def test_a_node_that_was_killed_and_is_started_has_its_mount_again(mounted: Moun
     (mounted.mount(1) / "before").write_text("kept")
     mounted.cluster.kill(3)
     mounted.wait(1, [1, 2])
-    directory = f"--dir={mounted.layout.root}"
-    corral_command = [sys.executable, "-m", "corral.cli.main", "node", "start", "3", directory]
-    subprocess.run(corral_command, check=True, capture_output=True, timeout=120)
+    command("node", "start", "3", f"--dir={mounted.layout.root}")
     assert (mounted.mount(3) / "before").read_text() == "kept"
     mounted.cluster.mounts.unmount(3)  # The command's mount would come back by itself, unlike those of the stories.
 
 
 def test_a_mount_paused_for_longer_than_recover_is_evicted_and_the_others_go_on(mounted: Mounted) -> None:
-    with mounted.work() as work:
+    with mounted.work(rest=REST) as work:
         epoch = mounted.status(1)["epoch"]
         since = time.clock_gettime_ns(time.CLOCK_BOOTTIME)
         mounted.cluster.pause(3, only="mount")
@@ -241,7 +244,7 @@ def test_two_of_three_mount_again_after_a_power_loss_of_all(mounted: Mounted) ->
 
 
 def test_a_node_whose_state_was_deleted_comes_back_and_mounts(mounted: Mounted) -> None:
-    with mounted.work() as work:
+    with mounted.work(rest=REST) as work:
         mounted.cluster.kill(2)
         mounted.wait(1, [1, 3])
         for path in mounted.layout.node(2).state.iterdir():
@@ -295,7 +298,6 @@ def test_a_node_outlives_a_full_state_disk_and_leaves_in_order_at_the_end_of_its
             assert f"the disk of {files.state} is full" in health(asked)
 
 
-@pytest.mark.slow
 def test_a_node_whose_store_fails_syncs_its_mount_and_leaves(mounted: Mounted) -> None:
     files = mounted.layout.node(2)
     store = files.state / "cman.store"

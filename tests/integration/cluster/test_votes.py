@@ -6,7 +6,8 @@ import json
 import pytest
 
 import corral
-from tests.integration.localdisk import command, local_cluster
+from tests.integration.commands import command
+from tests.integration.localdisk import local_cluster
 
 pytestmark = pytest.mark.slow
 
@@ -24,13 +25,13 @@ def test_a_witness_only_votes_and_standby_is_maintenance(tmp_path):
         with pytest.raises(corral.ClusterError, match="this node is a witness"):
             asyncio.run(lock())
         assert not witness.with_name("lock.sock").exists()
-        status = command(f"--socket={witness}", "status")
+        status = command(f"--socket={witness}", "status").stdout
         assert "votes: 3 of 3 are here, the quorum is 2; 1 more node may fail" in status
         assert "witness" in status
-        steps = json.loads(command("cman", "what-if", here, "--json", "kill 3, start 3, isolate 1"))["steps"]
+        steps = json.loads(command("cman", "what-if", here, "--json", "kill 3, start 3, isolate 1").stdout)["steps"]
         assert [(each["go_on"], each["fenced"]) for each in steps[1:]] == [([1, 2], []), ([1, 2, 3], []), ([2, 3], [1])]
         command("node", "standby", "2", here)
-        assert command("health", here).splitlines() == [
+        assert command("health", here).stdout.splitlines() == [
             "HEALTH_OK",
             "[maintenance] node 2 is on standby; `corral node resume 2` ends that",
         ]
