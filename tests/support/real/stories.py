@@ -25,7 +25,7 @@ TIMEOUT = 120.0  # seconds; a story that is well takes a fraction of it, also on
 
 
 def until(condition: Callable[[], Any], what: str, seconds: float = TIMEOUT) -> Any:
-    """A condition that starts a program would occupy a processor, so the pause is as long as the look, up to 1 s."""
+    """A costly condition would occupy a processor, so the pause is four times as long as the look, up to 1 s."""
     end = time.monotonic() + seconds
     while True:
         began = time.monotonic()
@@ -33,7 +33,7 @@ def until(condition: Callable[[], Any], what: str, seconds: float = TIMEOUT) -> 
         if found:
             return found
         assert time.monotonic() < end, f"waited {seconds:g} s for {what}"
-        time.sleep(min(max(0.05, time.monotonic() - began), 1))
+        time.sleep(min(max(0.05, 4 * (time.monotonic() - began)), 1))
 
 
 def give_up(directory: Path) -> None:
