@@ -27,7 +27,7 @@ ATTEMPTS = 4
 
 @pytest.fixture(scope="module")
 def whole(tmp_path_factory):
-    cluster = Staying(tmp_path_factory.mktemp("failed") / "c", detect=2)
+    cluster = Staying(tmp_path_factory.mktemp("failed") / "c", nodes=2, detect=2)
     try:
         cluster.restore()
         yield cluster
@@ -36,9 +36,16 @@ def whole(tmp_path_factory):
 
 
 @pytest.fixture
-def cluster(whole):
-    whole.restore()
-    whole.remount(1, "noidlecommit")
+def options():
+    return "noidlecommit"
+
+
+@pytest.fixture
+def cluster(whole, options):
+    """Node 1 has a new mount, which remembers no failure."""
+    whole.cluster.up()
+    whole.mount_again(2)
+    whole.remount(1, options)
     yield whole
     whole.end_puppets()
 
@@ -149,8 +156,8 @@ def test_a_call_that_waits_for_the_node_can_be_killed_and_the_mount_unmounted(cl
     assert not processes.wait_gone([guardian], 60)
 
 
+@pytest.mark.parametrize("options", ["lost=kill"])
 def test_the_option_lost_kills_the_programs(cluster):
-    cluster.remount(1, "lost=kill")
     writer, idle = cluster.puppet(1), cluster.puppet(1)
     writer("f = os.open('killed', os.O_WRONLY | os.O_CREAT); os.fsync(f)")
     cluster.crash(1)
@@ -166,8 +173,8 @@ def test_a_killed_guardian_is_replaced(cluster):
     assert cluster.puppet(1)("os.mkdir('guarded')") is None
 
 
+@pytest.mark.parametrize("options", ["noautoremount"])
 def test_with_noautoremount_the_mount_is_dead_and_its_guardian_ends(cluster):
-    cluster.remount(1, "noautoremount")
     guardian = cluster.guardian(1)
     cluster.crash(1)
     until(lambda: is_dead(str(cluster.mount(1))), "a dead mount")
@@ -176,7 +183,6 @@ def test_with_noautoremount_the_mount_is_dead_and_its_guardian_ends(cluster):
 
 def test_a_script_learns_that_its_command_has_lost_a_change(cluster):
     """A periodic commit can come between the change and the crash, so there are several attempts."""
-    cluster.remount(1, "noidlecommit")
     other = cluster.puppet(2)
     for attempt in range(ATTEMPTS):
         script, earlier = cluster.puppet(1, "setsid"), cluster.puppet(1, "setsid")
@@ -237,9 +243,9 @@ def test_a_loop_device_is_named_as_an_opener_and_as_dead(cluster):
     until(lambda: not dead_loops(), "the end of that report")
 
 
+@pytest.mark.parametrize("options", ["lost=kill"])
 def test_the_option_lost_ends_a_container_with_its_disk_and_frees_the_loop_device(cluster, tmp_path):
     """The monitor mounts the disk in a namespace of its own, as lxc-start does. The container has no file open."""
-    cluster.remount(1, "lost=kill")
     image = cluster.mount(1) / "container.raw"
     subprocess.run(["setsid", "-w", "mkfs.ext4", "-q", image, "4M"], check=True, capture_output=True)
     monitor, idle = cluster.puppet(1, "setsid", "unshare", "--mount"), cluster.puppet(1)

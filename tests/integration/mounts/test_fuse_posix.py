@@ -21,6 +21,7 @@ from corral.base.errors import ClusterError
 from corral.fuse.ioctl import journals
 from tests.integration.differential import Differential
 from tests.integration.fuse_support import Server, mountpoint_in, needs_fuse
+from tests.support.forms import sized
 
 pytestmark = needs_fuse
 
@@ -255,8 +256,8 @@ def test_names_up_to_255_bytes_of_anything(here: Path) -> None:
 
 
 @pytest.mark.slow
-def test_directory_of_two_thousand(here: Path) -> None:
-    names = {f"file-{number:05d}" for number in range(2000)}
+def test_a_directory_that_needs_several_replies(here: Path) -> None:
+    names = {f"file-{number:05d}" for number in range(sized(900, 2000))}
     for name in names:
         os.mknod(here / name)
     assert set(os.listdir(here)) == names
@@ -271,7 +272,7 @@ def test_reading_a_directory_from_a_position(here: Path) -> None:
     for number in range(200):
         (here / str(number)).touch()
     done = subprocess.run(
-        [sys.executable, "-c", _SEEKDIR, str(here)], capture_output=True, text=True, check=True, timeout=60
+        [sys.executable, "-S", "-c", _SEEKDIR, str(here)], capture_output=True, text=True, check=True, timeout=60
     )
     first, again = done.stdout.splitlines()
     assert first == again
@@ -356,7 +357,7 @@ except OSError as error:
     print(errno.errorcode[error.errno])
 """
     done = subprocess.run(
-        [sys.executable, "-c", code, str(path), how, str(start), str(length)],
+        [sys.executable, "-S", "-c", code, str(path), how, str(start), str(length)],
         capture_output=True,
         text=True,
         check=True,
@@ -417,7 +418,7 @@ def test_what_a_mapping_stored_is_no_hole(here: Path) -> None:
 
 
 @pytest.mark.parametrize("server", [GFS], indirect=True)  # the one in memory is honest, but simple
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", range(sized(3, 8)))
 def test_every_call_gives_what_it_gives_here(server: Server, here: Path, tmp_path: Path, seed: int) -> None:
     mine = here / str(seed)
     mine.mkdir()
@@ -530,5 +531,5 @@ def test_permissions_are_checked_by_the_kernel(here: Path) -> None:
 def _as_nobody(path: Path, action: str) -> str:
     """Its complaints. It starts inside the directory, for pytest's directories above are closed to others."""
     code = f"import os, sys; os.setgroups([]); os.setgid(65534); os.setuid(65534); path = sys.argv[1]; {action}"
-    argv = [sys.executable, "-c", code, path.name]
+    argv = [sys.executable, "-S", "-c", code, path.name]
     return subprocess.run(argv, cwd=path.parent, capture_output=True, text=True, timeout=60).stderr

@@ -20,20 +20,22 @@ from corral.fuse.mounttable import mounted_at
 from corral.gfs.disk import format as fmt
 from corral.localcluster.cluster import LocalCluster
 from corral.localcluster.layout import Layout, make
+from corral.mount import images
 from tests.integration.fuse_support import needs_fuse
+from tests.support.forms import sized
 
 pytestmark = [pytest.mark.slow, *needs_fuse]
 
 CORRAL = [sys.executable, "-m", "corral.cli.main"]
 TIMEOUT = 60.0
 RSS_MAX = 400 << 20
-FILES = 400
+FILES = sized(150, 400)
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     layout = Layout(tmp_path_factory.mktemp("mounts") / "c")
-    made = LocalCluster(layout, make(layout, 1), lambda _: None)
+    made = LocalCluster(layout, make(layout, 1, detect=2), lambda _: None)
     try:
         made.up()
         yield made
@@ -112,9 +114,7 @@ class Serve:
 
 
 def make_image(path: Path, name: str, journals: int) -> Path:
-    table = f"--table=local:{name}"
-    argv = [*CORRAL, "gfs", "mkfs", path, table, "--size=64M", f"--journals={journals}", "--yes"]
-    subprocess.run(argv, check=True, capture_output=True, timeout=TIMEOUT)
+    images.mkfs(path, sized(32, 64) << 20, cluster="local", name=name, journals=journals, tell=lambda _: None)
     return path
 
 
@@ -218,6 +218,7 @@ def test_a_damaged_inode_is_an_error_for_that_file(serve: Serve, populated: Path
     end = time.monotonic() + TIMEOUT
     while "no repair has followed" not in subprocess.run(health, capture_output=True, text=True, check=False).stdout:
         assert time.monotonic() < end, "GFS-110"
+        time.sleep(1)
 
 
 def _dinodes(image: Path) -> list[int]:

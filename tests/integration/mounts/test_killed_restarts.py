@@ -9,6 +9,7 @@ import pytest
 from corral.base.errors import ClusterError
 from tests.integration.fuse_support import needs_fuse
 from tests.integration.puppets import Staying
+from tests.support.forms import sized
 from tests.support.real.stories import until
 
 pytestmark = [*needs_fuse, pytest.mark.root, pytest.mark.slow]
@@ -31,6 +32,11 @@ STEPS = {
     "before takeover.resume": (False, True),
     "before Resuming.look_for_unlinked": (False, True),
 }
+GUARDIAN_STEPS = ("after Pausing.pause", "before Guard.hand_over", "after Restarting.resume")
+KILLS = sized(
+    [(step, "guardian" if step in GUARDIAN_STEPS else "process") for step in STEPS],
+    [(step, victim) for step in STEPS for victim in ("process", "guardian")],
+)
 APPEND = """exec('''
 def append():
     global written
@@ -43,7 +49,7 @@ def append():
 
 @pytest.fixture(scope="module")
 def whole(tmp_path_factory):
-    cluster = Staying(tmp_path_factory.mktemp("killed") / "c")
+    cluster = Staying(tmp_path_factory.mktemp("killed") / "c", nodes=2, detect=2)
     cluster.armed = tmp_path_factory.mktemp("armed")
     try:
         yield cluster
@@ -63,8 +69,7 @@ def cluster(whole):
     whole.end_puppets()
 
 
-@pytest.mark.parametrize("victim", ["process", "guardian"])
-@pytest.mark.parametrize("step", STEPS)
+@pytest.mark.parametrize(("step", "victim"), KILLS)
 def test_a_kill_at_a_step_of_the_restart(cluster, tmp_path, step, victim):
     holder, standby, name, stop = cluster.puppet(1), cluster.puppet(2), f"{victim} {step}", tmp_path / "stop"
     for puppet in (holder, standby):

@@ -18,7 +18,7 @@ pytestmark = [*needs_fuse, pytest.mark.root, pytest.mark.slow]
 
 @pytest.fixture(scope="module")
 def whole(tmp_path_factory):
-    cluster = Staying(tmp_path_factory.mktemp("local") / "c", detect=2)
+    cluster = Staying(tmp_path_factory.mktemp("local") / "c", nodes=2, detect=2)
     try:
         yield cluster
     finally:
@@ -78,9 +78,9 @@ def test_a_command_waits_while_corrald_mounts_again(cluster):
         mounting.result()
 
 
-@pytest.mark.parametrize("words", [("node", "kill", "3"), ("node", "stop", "3"), ("down",)], ids=" ".join)
+@pytest.mark.parametrize("words", [("node", "kill", "2"), ("node", "stop", "2"), ("down",)], ids=" ".join)
 def test_no_guardian_of_a_waiting_mount_remains(cluster, words):
-    left = waiting_processes(cluster, 3)
+    left = waiting_processes(cluster, 2)
     run(cluster, *words)
     assert not any(map(processes.is_alive, left))
-    assert (mounted_at(str(cluster.mount(3))) is not None) == ("kill" in words)
+    assert (mounted_at(str(cluster.mount(2))) is not None) == ("kill" in words)

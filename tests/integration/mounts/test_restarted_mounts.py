@@ -5,6 +5,7 @@ import signal
 import struct
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import pytest
@@ -24,10 +25,25 @@ FLOCK = "fcntl.flock(f, fcntl.LOCK_EX | fcntl.LOCK_NB)"
 OPEN = "f = os.open({!r}, os.O_RDWR | os.O_CREAT)"
 
 
+class Shared(Staying):
+    """A test changes only those mounts of the test before it that do not suit it."""
+
+    options = ""
+
+    def mount_only(self, *nodes, options=""):
+        """The options are for node 1."""
+        for node in self.config.node_ids:
+            (self.mount_again if node in nodes else self.cluster.mounts.unmount)(node)
+        if options != self.options:
+            self.remount(1, options)
+            self.options = options
+
+
 @pytest.fixture(scope="module")
 def whole(tmp_path_factory):
-    cluster = Staying(tmp_path_factory.mktemp("restarted") / "c")
+    cluster = Shared(tmp_path_factory.mktemp("restarted") / "c", detect=2)
     try:
+        cluster.restore()
         yield cluster
     finally:
         cluster.end()
@@ -35,7 +51,7 @@ def whole(tmp_path_factory):
 
 @pytest.fixture
 def cluster(whole):
-    whole.restore()
+    whole.cluster.up()
     yield whole
     whole.end_puppets()
 
@@ -56,9 +72,8 @@ class Gap:
     def descriptor(self, name):
         """Lets the guardian take the state, and returns its file. The successor is stopped before it reads that."""
         os.kill(self.guardian, signal.SIGCONT)
-        starting = 0
-        while not starting:
-            starting = getattr(self.cluster.waiting(1), "starting", 0)
+        while not (starting := getattr(self.cluster.waiting(1), "starting", 0)):
+            time.sleep(0.01)
         os.kill(starting, signal.SIGSTOP)
         self.successor = starting
         return next(each for each in Path(f"/proc/{self.guardian}/fd").iterdir() if name in os.readlink(each))
@@ -68,6 +83,7 @@ class Gap:
 
 
 def test_open_files_mappings_locks_and_directories_outlive_a_restart(cluster, tmp_path):
+    cluster.mount_only(1, 2, 3)
     holder, waiter, standby, other = cluster.puppet(1), cluster.puppet(1), cluster.puppet(2), cluster.puppet(3)
     holder("os.mkdir('a'); os.chdir('a')")
     holder(OPEN.format("image") + f"; os.write(f, b'x' * 8192); os.lseek(f, 10, 0); {FLOCK}; m = mmap.mmap(f, 0)")
@@ -109,6 +125,7 @@ def test_open_files_mappings_locks_and_directories_outlive_a_restart(cluster, tm
 
 @slow
 def test_the_space_of_files_that_were_removed_around_a_restart_comes_back(cluster):
+    cluster.mount_only(1, 2)
     holder, other = cluster.puppet(1), cluster.puppet(2)
     for name in ("mine", "theirs"):
         holder(f"{name} = os.open({name!r}, os.O_RDWR | os.O_CREAT); os.posix_fallocate({name}, 0, 70 << 20)")
@@ -122,59 +139,9 @@ def test_the_space_of_files_that_were_removed_around_a_restart_comes_back(cluste
 
 
 @slow
-def test_after_the_grace_time_the_standby_gets_the_lock_and_its_holder_gets_errors(cluster):
-    cluster.remount(1, "grace=1")
-    holder, idle, standby = cluster.puppet(1), cluster.puppet(1), cluster.puppet(2)
-    holder(OPEN.format("late") + f"; {FLOCK}")
-    standby(OPEN.format("late"))
-    standby.begin("fcntl.flock(f, fcntl.LOCK_EX)")
-    with Gap(cluster):
-        holder.begin("os.write(f, b'late')")
-        idle.begin("'late' in os.listdir()")
-        assert standby.result() is None
-    assert holder.result() == "EIO"
-    assert idle.result() is True
-    assert standby("os.read(f, 9)") == b""
-    cluster.end_puppets()
-    cluster.remount(1, "")
-
-
-@slow
-@pytest.mark.parametrize("visitor", [False, True])
-def test_the_only_mount_keeps_its_locks_unless_another_one_was_there_in_between(cluster, visitor):
-    for node in (2, 3):
-        cluster.cluster.mounts.unmount(node)
-    holder = cluster.puppet(1)
-    holder(OPEN.format("alone") + f"; {FLOCK}; os.unlink('alone')")
-    with Gap(cluster) as gap:
-        if visitor:
-            cluster.remount(2, "ro")
-            cluster.cluster.mounts.unmount(2)
-    cluster.server(1, other_than=gap.old)
-    assert holder("os.write(f, b'1')") == ("EIO" if visitor else 1)
-
-
-@slow
-def test_a_mount_that_joins_during_a_restart_keeps_the_locks_too(cluster):
-    cluster.cluster.mounts.unmount(3)
-    holder = cluster.puppet(1)
-    holder(OPEN.format("joined") + f"; {FLOCK}")
-    with Gap(cluster):
-        cluster.mount_again(3)
-        cluster.cluster.mounts.unmount(2)
-        assert cluster.puppet(3)(OPEN.format("joined") + f"; {FLOCK}") == "EAGAIN"
-        queued, log = cluster.server(3), cluster.layout.node(3).log
-        argv = [sys.executable, "-m", "corral.cli.main", "node", "restart", "3", f"--dir={cluster.layout.root}"]
-        command = subprocess.Popen(argv, stdout=subprocess.DEVNULL)
-        until(lambda: "node 1 is restarting" in log.read_text(), "node 3 to wait for its turn")
-        assert cluster.server(3) == queued
-    assert command.wait(120) == 0
-    assert holder("os.write(f, b'1')") == 1
-
-
-@slow
 @pytest.mark.parametrize("fault", ["newer", "damaged", "successor killed", "guardian killed"])
 def test_a_successor_that_cannot_take_over(cluster, fault):
+    cluster.mount_only(1, 2)
     holder, other = cluster.puppet(1), cluster.puppet(2)
     for puppet in (holder, other):
         puppet(OPEN.format(fault))
@@ -203,8 +170,56 @@ def test_a_successor_that_cannot_take_over(cluster, fault):
 
 
 @slow
+def test_a_mount_that_joins_during_a_restart_keeps_the_locks_too(cluster):
+    cluster.mount_only(1, 2)
+    holder = cluster.puppet(1)
+    holder(OPEN.format("joined") + f"; {FLOCK}")
+    with Gap(cluster):
+        cluster.mount_again(3)
+        cluster.cluster.mounts.unmount(2)
+        assert cluster.puppet(3)(OPEN.format("joined") + f"; {FLOCK}") == "EAGAIN"
+        queued, log = cluster.server(3), cluster.layout.node(3).log
+        argv = [sys.executable, "-m", "corral.cli.main", "node", "restart", "3", f"--dir={cluster.layout.root}"]
+        command = subprocess.Popen(argv, stdout=subprocess.DEVNULL)
+        until(lambda: "node 1 is restarting" in log.read_text(), "node 3 to wait for its turn")
+        assert cluster.server(3) == queued
+    assert command.wait(120) == 0
+    assert holder("os.write(f, b'1')") == 1
+
+
+@slow
+@pytest.mark.parametrize("visitor", [False, True])
+def test_the_only_mount_keeps_its_locks_unless_another_one_was_there_in_between(cluster, visitor):
+    cluster.mount_only(1)
+    holder = cluster.puppet(1)
+    holder(OPEN.format("alone") + f"; {FLOCK}; os.unlink('alone')")
+    with Gap(cluster) as gap:
+        if visitor:
+            cluster.remount(2, "ro")
+            cluster.cluster.mounts.unmount(2)
+    cluster.server(1, other_than=gap.old)
+    assert holder("os.write(f, b'1')") == ("EIO" if visitor else 1)
+
+
+@slow
+def test_after_the_grace_time_the_standby_gets_the_lock_and_its_holder_gets_errors(cluster):
+    cluster.mount_only(1, 2, options="grace=1")
+    holder, idle, standby = cluster.puppet(1), cluster.puppet(1), cluster.puppet(2)
+    holder(OPEN.format("late") + f"; {FLOCK}")
+    standby(OPEN.format("late"))
+    standby.begin("fcntl.flock(f, fcntl.LOCK_EX)")
+    with Gap(cluster):
+        holder.begin("os.write(f, b'late')")
+        idle.begin("'late' in os.listdir()")
+        assert standby.result() is None
+    assert holder.result() == "EIO"
+    assert idle.result() is True
+    assert standby("os.read(f, 9)") == b""
+
+
+@slow
 def test_the_command_fails_if_a_program_has_lost_its_lock(cluster):
-    cluster.remount(1, "grace=1")
+    cluster.mount_only(1, 2, options="grace=1")
     holder, standby = cluster.puppet(1), cluster.puppet(2)
     holder(f"{OPEN.format('late')}; {FLOCK}")
     standby(OPEN.format("late"))
@@ -222,10 +237,9 @@ def test_the_command_fails_if_a_program_has_lost_its_lock(cluster):
 
 @slow
 def test_the_only_mount_refuses_while_it_is_read_only_and_has_locks(cluster):
+    cluster.mount_again(2)
     cluster.puppet(2)("open('read', 'w').close()")
-    for node in (2, 3):
-        cluster.cluster.mounts.unmount(node)
-    cluster.remount(1, "ro")
+    cluster.mount_only(1, options="ro")
     reader = cluster.puppet(1)
     reader("f = os.open('read', os.O_RDONLY); fcntl.flock(f, fcntl.LOCK_SH)")
     with pytest.raises(ClusterError, match="no other mount could keep its locks"):
@@ -233,5 +247,3 @@ def test_the_only_mount_refuses_while_it_is_read_only_and_has_locks(cluster):
     reader("fcntl.flock(f, fcntl.LOCK_UN)")
     cluster.restart(1)
     assert reader("os.read(f, 1)") == b""
-    cluster.end_puppets()
-    cluster.remount(1, "")

@@ -1,4 +1,4 @@
-"""SQLite and fio check their data while each node restarts. `make bench-restarts` does that 200 times."""
+"""SQLite and fio check their data while nodes restart. `make bench-restarts` does that 200 times."""
 
 import shutil
 import subprocess
@@ -8,13 +8,14 @@ from pathlib import Path
 import pytest
 
 from tests.integration.fuse_support import needs_fuse
+from tests.support.forms import sized
 
 pytestmark = [*needs_fuse, pytest.mark.root, pytest.mark.slow]
 
 
 @pytest.mark.skipif(shutil.which("fio") is None, reason="needs fio (apt-get install fio)")
 def test_no_program_gets_an_error_or_wrong_data():
-    argv = [sys.executable, "-m", "bench.restarts", "--restarts=3", "--detect=4"]
+    argv = [sys.executable, "-m", "bench.restarts", f"--restarts={sized(1, 3)}", "--detect=4"]
     done = subprocess.run(argv, cwd=Path(__file__).parents[3], capture_output=True, text=True, timeout=600)
     assert done.returncode == 0, done.stdout + done.stderr
     assert done.stdout.count("steps without an error") == 9
