@@ -16,7 +16,7 @@ from pathlib import Path
 
 import corral
 
-PAUSE_SECONDS = 0.3
+PAUSE_SECONDS = 0.6
 SECONDS = 120
 
 name, ledger, record = sys.argv[1], Path(sys.argv[2], "ledger"), Path(sys.argv[3])

@@ -6,19 +6,27 @@ from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
+from corral.localcluster.cluster import LocalCluster
+from corral.localcluster.layout import Layout
 from tests.released.version import PRESENT, SECONDS, Release, Version
+from tests.support.forms import sized
 from tests.support.real.stories import give_up, until
 
 NODES = (1, 2, 3)
 DETECT = 5  # seconds; a busy machine must not look like a failed node
-TURNS = 5  # of each job, before the next step of an upgrade
+TURNS = sized(3, 5)  # of each job, before the next step of an upgrade
+MAKE = f"""
+import pathlib, sys
+from corral.cli.layout import Layout, make
+make(Layout(pathlib.Path(sys.argv[1])), {len(NODES)}, detect={DETECT})
+"""
 
 
 class Cluster:
     def __init__(self, release: Release, directory: Path) -> None:
         self.release = release
         self.home = directory / "cluster"
-        self.old = release.checkout(directory / "sources")
+        self.old = release.version()
         self.versions = dict.fromkeys(NODES, self.old)
 
     def corral(self, *arguments: object, version: Version = PRESENT) -> str:
@@ -29,6 +37,11 @@ class Cluster:
 
     def mount(self, node: int) -> Path:
         return self.home / f"node{node}" / "mnt"
+
+    def local(self) -> LocalCluster:
+        """Controls nodes of this version from this process."""
+        layout = Layout(self.home)
+        return LocalCluster(layout, layout.load(), lambda _: None)
 
     def start(self, node: int, version: Version) -> None:
         self.versions[node] = version
@@ -45,6 +58,24 @@ def cluster_of(release: Release, directory: Path) -> Iterator[Cluster]:
     cluster = Cluster(release, directory)
     try:
         cluster.corral("up", "--nodes", len(NODES), "--size", "64M", "--detect", DETECT, "--mount", version=cluster.old)
+        yield cluster
+    finally:
+        give_up(cluster.home)
+
+
+@contextmanager
+def mixed_cluster(release: Release, directory: Path) -> Iterator[Cluster]:
+    """A release before 0.2.0 has made the cluster and its filesystem, and still runs on node 3. Nodes 1 and 2 start
+    with this version. No node has a mount yet."""
+    cluster = Cluster(release, directory)
+    try:
+        cluster.old.python("-c", MAKE, cluster.home)
+        cluster.old.corral("gfs", "mkfs", "--table=local:home", "--size=64M", "--journals=4", cluster.home / "disk.img")
+        for node in (1, 2):
+            cluster.versions[node] = PRESENT
+            cluster.local().start(node)
+        cluster.corral("node", "start", 3, version=cluster.old)
+        cluster.local().wait_ready([1, 2])
         yield cluster
     finally:
         give_up(cluster.home)

@@ -10,24 +10,25 @@ from corral.base.errors import ClusterError
 from corral.config import edits
 from corral.deploy import changing
 from corral.ipc.answers import MEMBERSHIP
-from tests.released.mixed import cluster_of
-from tests.released.version import BEFORE_0_2, PRESENT, Release
+from tests.released.mixed import mixed_cluster
+from tests.released.version import BEFORE_0_2, PRESENT, V0_1, Release
+from tests.support.forms import sized
 from tests.support.real.stories import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.fuse]
 
 
-@pytest.mark.parametrize("release", BEFORE_0_2, ids=str)
+@pytest.mark.parametrize("release", sized([V0_1], BEFORE_0_2), ids=str)
 def test_a_change_is_refused_until_all_members_are_upgraded(release: Release, tmp_path: Path) -> None:
     def change(node: int, delay: str = "2") -> int:
         socket = str(cluster.socket(node))
         return changing.change(socket, lambda old: edits.assigned(old, [("fence.retry_delay", delay)]), "test").version
 
-    with cluster_of(release, tmp_path) as cluster:
+    with mixed_cluster(release, tmp_path) as cluster:
         file = cluster.home / "cluster.toml"
         before = file.read_text()
-        cluster.upgrade(1)
-        cluster.upgrade(2)
+        cluster.start(3, cluster.old)
+        cluster.local().mounts.mount(1)
         with pytest.raises(changing.ChangeRefused, match=r"node 3.*upgrade"):
             change(1)
         with pytest.raises(ClusterError, match=r"this node's corrald has a version before 0\.2\.0"):

@@ -7,13 +7,14 @@ import pytest
 
 from corral.gfs.disk.format import BLOCK, SUPERBLOCK_AT
 from tests.released.mixed import Cluster
-from tests.released.version import BEFORE_0_2, PRESENT, Release
+from tests.released.version import BEFORE_0_2, PRESENT, V0_1, Release
+from tests.support.forms import sized
 from tests.support.real.stories import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.fuse]
 
 
-@pytest.mark.parametrize("release", BEFORE_0_2, ids=str)
+@pytest.mark.parametrize("release", sized([V0_1], BEFORE_0_2), ids=str)
 def test_a_released_mount_prevents_a_freeze_and_waits_during_one(release: Release, tmp_path: Path) -> None:
     """Both corralds are of the release, and so is the mount on node 2."""
     cluster = Cluster(release, tmp_path)

@@ -24,7 +24,7 @@ with corral.sync.connect(sys.argv[1]) as cluster:
 
 
 def test_a_released_member_gets_the_plain_forms_and_makes_the_same_changes(tmp_path: Path) -> None:
-    old, home = V0_2.checkout(tmp_path / "sources"), tmp_path / "cluster"
+    old, home = V0_2.version(), tmp_path / "cluster"
     socket = home / "node1" / "corrald.sock"
     try:
         old.corral("up", "--nodes", 1, "--dir", home)

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.released.mixed import Cluster
+from tests.released.mixed import mixed_cluster
 from tests.released.version import PRESENT, V0_1
-from tests.support.real.stories import give_up
+from tests.support.forms import sized
 
 pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.fuse]
 
@@ -27,19 +27,15 @@ def lock(file: int, at: int, kind: int = fcntl.F_WRLCK) -> bool:
 
 
 def test_a_released_mount_joins_beside_ranges_and_gets_no_locked_byte(tmp_path: Path) -> None:
-    cluster = Cluster(V0_1, tmp_path)
-    with ExitStack() as stack:
+    with mixed_cluster(V0_1, tmp_path) as cluster, ExitStack() as stack:
 
         def open_on(node: int, name: str, closing: ExitStack = stack) -> int:
             file = os.open(cluster.mount(node) / name, os.O_RDWR | os.O_CREAT)
             closing.callback(os.close, file)
             return file
 
-        stack.callback(give_up, cluster.home)
-        cluster.corral("up", "--nodes", 3, "--size", "64M", "--detect", 5, "--mount", version=cluster.old)
-        cluster.upgrade(1)
-        cluster.upgrade(2)
-        cluster.corral("node", "stop", 3, version=cluster.old)
+        for node in (1, 2):
+            cluster.local().mounts.mount(node)
         few, many = ([open_on(node, name) for node in (1, 2)] for name in ("few", "many"))
         assert all(lock(few[at % 2], 10 * at) for at in range(FEW))
         assert all(lock(many[at % 2], 10 * at) for at in range(MANY))
@@ -50,7 +46,7 @@ def test_a_released_mount_joins_beside_ranges_and_gets_no_locked_byte(tmp_path: 
             assert lock(old_few, 5), "GFS-82"
             assert not any(lock(old_few, 10 * at, fcntl.F_RDLCK) for at in range(FEW)), "GFS-16"
             assert not any(lock(old_many, 10 * at, fcntl.F_RDLCK) for at in range(MANY)), "GFS-16"
-            for file in (*few, old_few) * 10:
+            for file in (*few, old_few) * sized(3, 10):
                 assert lock(file, 7)
                 assert not any(lock(other, 7) for other in (*few, old_few) if other != file), "GFS-16"
                 assert lock(file, 7, fcntl.F_UNLCK)

@@ -22,7 +22,7 @@ def test_a_file_that_a_release_has_renumbered_stays_whole(tmp_path: Path) -> Non
     content = m.read("image")
     m.run(m.fs.destroy())
     disk.write_bytes(m.disk.content)
-    report = V0_3.checkout(tmp_path).json("gfs", "fsck", "--repair", "--undo", tmp_path / "undo", disk)
+    report = V0_3.version().json("gfs", "fsck", "--repair", "--undo", tmp_path / "undo", disk)
     assert ("formal number", "/image") in [(each["code"], each["path"]) for each in report["findings"]]
 
     m = opened(disk.read_bytes())

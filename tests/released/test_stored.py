@@ -15,7 +15,8 @@ import pytest
 import corral
 from corral.gfs.disk import format as fmt
 from tests.released import answers, compare, files, stored
-from tests.released.version import BEFORE_0_2, NEWEST, PRESENT, RELEASES, Release
+from tests.released.version import BEFORE_0_2, FIRST, NEWEST, PRESENT, RELEASES, Release
+from tests.support.forms import sized
 from tests.support.gfs.wrecks import opened
 
 
@@ -62,7 +63,7 @@ def test_the_stored_filesystem_has_journals_that_are_not_replayed(release: Relea
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("release", RELEASES, ids=str)
+@pytest.mark.parametrize("release", sized([FIRST, NEWEST], RELEASES), ids=str)
 def test_a_repaired_filesystem_has_its_files_and_suits_its_release(release: Release, tmp_path: Path) -> None:
     """It has lost both ends, the master directory and the root. The release mounts it, and writes to it."""
     home = tmp_path / "cluster"
@@ -73,7 +74,7 @@ def test_a_repaired_filesystem_has_its_files_and_suits_its_release(release: Rele
         for number in (fmt.SUPERBLOCK_AT, fmt.SUPERBLOCK_AT + 1, fields["copy_1"], fields["master"], fields["root"]):
             os.pwrite(disk.fileno(), fmt.ZERO_BLOCK, number * fmt.BLOCK)
     PRESENT.corral("gfs", "fsck", "--repair", "--undo", tmp_path / "undo", image)
-    version = release.checkout(tmp_path / "release")
+    version = release.version()
     assert version.json("gfs", "fsck", image)["findings"] == []
     m = opened(image.read_bytes())
     m.mount()

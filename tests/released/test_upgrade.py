@@ -16,13 +16,14 @@ from corral.base.errors import ClusterError
 from corral.fuse.ioctl import growing
 from tests.released import stored
 from tests.released.mixed import NODES, Cluster, cluster_of
-from tests.released.version import BEFORE_0_2, PRESENT, Release
+from tests.released.version import BEFORE_0_2, FIRST, PRESENT, Release
+from tests.support.forms import sized
 from tests.support.real.stories import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.fuse]
 
 OLD = 1  # the node that is upgraded last
-ADDITIONS = 40
+ADDITIONS = sized(15, 40)
 ADD = """
 import sys
 import corral
@@ -44,7 +45,7 @@ asyncio.run(main())
 """
 
 
-@pytest.fixture(scope="module", params=BEFORE_0_2, ids=str)
+@pytest.fixture(scope="module", params=sized([FIRST], BEFORE_0_2), ids=str)
 def cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     with cluster_of(request.param, tmp_path_factory.mktemp("upgrade")) as cluster:
         for node in NODES:

@@ -28,6 +28,7 @@ from tests.released import stored
 from tests.released.mixed import DETECT, NODES, Cluster
 from tests.released.version import NEWEST, PRESENT, V0_2, Version
 from tests.support import proxmox
+from tests.support.forms import sized
 from tests.support.real.directio import MIB, Guest
 from tests.support.real.stories import give_up, until
 
@@ -111,7 +112,9 @@ def test_an_old_guardian_starts_a_new_process_after_a_failure(cluster: Cluster) 
         assert writer.stdout is not None
         assert writer.stdout.readline() == b"open\n"
         old = until(server, "the process of the mount")
+        process = cluster.local().mounts.server(FAILED)
         os.kill(old, signal.SIGKILL)
+        until(lambda: cluster.local().mounts.server(FAILED) not in (None, process), "the guardian to start a process")
         until(lambda: server() not in (0, old), "the next process of the mount")
         writer.communicate(b"\n")
     assert writer.returncode != 0, "FUSE-15"
@@ -180,7 +183,7 @@ def test_a_guest_runs_through_an_upgrade_and_the_way_back(cluster: Cluster) -> N
             installed.symlink_to(sources)
             cluster.corral("node", "restart", OLD)
             assert (answer_to(NODE_STATE, str(cluster.socket(OLD))).version == VERSION) == (sources == present)
-            guest.goes_on(2000)
+            guest.goes_on(sized(500, 2000))
     installed.unlink()
     installed.symlink_to(present)
     guest.check((cluster.mount(RESTARTED) / image.name).read_bytes(), guest.acknowledged)

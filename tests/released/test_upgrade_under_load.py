@@ -8,6 +8,7 @@ import pytest
 import corral
 from tests.released.mixed import NODES, Cluster, Load, cluster_of
 from tests.released.version import NEWEST, PRESENT, SECONDS, V0_1, Release
+from tests.support.forms import sized
 
 pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.fuse]
 
@@ -56,7 +57,7 @@ def check_order(loads: list[Load], acknowledged_as: str, received_as: str) -> Nu
 
 
 # 0.1.0 lacks every later capability. test_upgrade.py has all that the first release can do.
-@pytest.mark.parametrize("release", [V0_1, NEWEST], ids=str)
+@pytest.mark.parametrize("release", sized([V0_1], [V0_1, NEWEST]), ids=str)
 def test_no_acknowledged_result_is_lost(release: Release, tmp_path: Path) -> None:
     with cluster_of(release, tmp_path) as cluster:
         loads = upgrade(cluster)

@@ -78,6 +78,10 @@ class Release(NamedTuple):
         """Each takes the device of the filesystem as its argument. The docstring of one that needs it has DEVICE."""
         return sorted((self.folder / "programs").glob("*.py"))
 
+    def version(self) -> Version:
+        """Runs from the sources that all tests share."""
+        return Version(self.commit, builds.release(self.commit, self._unpack))
+
     def checkout(self, directory: Path) -> Version:
         """Copies the sources with their bytecode. Otherwise each process of a new cluster would compile them."""
         shutil.copytree(builds.release(self.commit, self._unpack), directory / "src", dirs_exist_ok=True)
