@@ -10,10 +10,12 @@ import sys
 import tarfile
 from pathlib import Path
 from typing import Any, Final, NamedTuple
-from unittest import SkipTest
+from unittest import SkipTest, mock
 
 from tests.support import builds
 from tests.support.archives import extract
+from tests.support.forms import LONG
+from tests.support.real import forked
 
 ROOT: Final = Path(__file__).parents[2]
 SECONDS: Final = 120
@@ -32,10 +34,13 @@ class Version(NamedTuple):
             printed, complaints = process.communicate("", timeout=SECONDS)
         finally:
             process.kill()
-        status = process.returncode
-        assert status in accept, f"{self.name}: {arguments} ended with {status}:\n{complaints[-3000:]}"
+        return self._checked(subprocess.CompletedProcess(arguments, process.returncode, printed, complaints), accept)
+
+    def _checked(self, done: "subprocess.CompletedProcess[str]", accept: tuple[int, ...]) -> str:
+        status, complaints = done.returncode, done.stderr
+        assert status in accept, f"{self.name}: {done.args} ended with {status}:\n{complaints[-3000:]}"
         assert "Traceback" not in complaints, complaints[-3000:]
-        return printed
+        return done.stdout
 
     def start(self, *arguments: object, **variables: object) -> "subprocess.Popen[str]":
         environment = os.environ | {name: str(value) for name, value in variables.items()}
@@ -46,7 +51,10 @@ class Version(NamedTuple):
         return subprocess.Popen(command, env=environment, stdin=pipe, stdout=pipe, stderr=pipe, text=True)
 
     def corral(self, *arguments: object, accept: tuple[int, ...] = (0,), **variables: object) -> str:
-        return self.python("-m", "corral.cli.main", *arguments, accept=accept, **variables)
+        if LONG or self.sources is not None:
+            return self.python("-m", "corral.cli.main", *arguments, accept=accept, **variables)
+        with mock.patch.dict(os.environ, {name: str(value) for name, value in variables.items()}):
+            return self._checked(forked.run(*arguments, timeout=SECONDS), accept)
 
     def json(self, *arguments: object, accept: tuple[int, ...] = (0,), **variables: object) -> Any:
         return json.loads(self.corral(*arguments, "--json", accept=accept, **variables))

@@ -37,6 +37,7 @@ KILLS = sized(
     [(step, "guardian" if step in GUARDIAN_STEPS else "process") for step in STEPS],
     [(step, victim) for step in STEPS for victim in ("process", "guardian")],
 )
+FAILURES_MAX = 2  # The guardian doubles its pause after each failure of a mount, so a new mount saves time.
 APPEND = """exec('''
 def append():
     global written
@@ -51,6 +52,7 @@ def append():
 def whole(tmp_path_factory):
     cluster = Staying(tmp_path_factory.mktemp("killed") / "c", nodes=2, detect=2)
     cluster.armed = tmp_path_factory.mktemp("armed")
+    cluster.failures = 0
     try:
         yield cluster
     finally:
@@ -60,7 +62,9 @@ def whole(tmp_path_factory):
 @pytest.fixture
 def cluster(whole):
     whole.restore()
-    if b"KILL_POINTS" not in Path(f"/proc/{whole.server(1).pid}/environ").read_bytes():
+    has_points = b"KILL_POINTS" in Path(f"/proc/{whole.server(1).pid}/environ").read_bytes()
+    if not has_points or whole.failures == FAILURES_MAX:
+        whole.failures = 0
         with pytest.MonkeyPatch.context() as patch:
             patch.setenv("PYTHONPATH", str(KILL_POINTS), prepend=os.pathsep)
             patch.setenv("KILL_POINTS", str(whole.armed))
@@ -94,6 +98,7 @@ def test_a_kill_at_a_step_of_the_restart(cluster, tmp_path, step, victim):
         written = holder("os.close(f) or written")
         assert standby.result() == b"synced".ljust(written, b"w")
     else:
+        cluster.failures += 1
         assert error in ("EIO", "ENOTCONN", "ECONNABORTED")
         seen = standby.result()
         assert seen.startswith(b"synced")
