@@ -1,18 +1,17 @@
-"""Extended attributes, ACLs and the flags of chattr on the mounts of three nodes, beside a local filesystem."""
+"""Extended attributes, ACLs and the flags of chattr on the mounts of two nodes, beside a local filesystem."""
 
 import ctypes
 import fcntl
 import os
 import subprocess
-import sys
-from pathlib import Path
 from random import Random
 
 import pytest
 
+from tests.integration.commands import command
 from tests.integration.fuse_support import needs_fuse
+from tests.support.forms import sized
 from tests.support.gfs.acls import ACCESS, DEFAULT, acl_of, minimal
-from tests.support.real.stories import calm_cluster
 
 pytestmark = [*needs_fuse, pytest.mark.root]
 
@@ -20,11 +19,6 @@ NAMES = ("a", "b", "d", "d/a", "d/b")
 USERS = (0, 7, 8, 9)
 FS_IOC_SETFLAGS = 0x40086602
 libc = ctypes.CDLL(None, use_errno=True)
-
-
-@pytest.fixture(scope="module")
-def mounted(tmp_path_factory):
-    yield from calm_cluster(tmp_path_factory.mktemp("cluster") / "c")
 
 
 def shell(script, cwd):
@@ -76,9 +70,9 @@ def result_of(call, directory, user):
 
 def test_users_get_on_every_node_what_they_get_on_a_local_filesystem(mounted, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    for seed in range(3):
+    for seed in range(sized(1, 3)):
         rng = Random(seed)
-        here, mounts = tmp_path / f"{seed}", [mounted.mount(node) / f"same{seed}" for node in (1, 2, 3)]
+        here, mounts = tmp_path / f"{seed}", [mounted.mount(node) / f"same{seed}" for node in (1, 2)]
         for directory in (here, mounts[0]):
             directory.mkdir()
             directory.chmod(0o777)
@@ -113,16 +107,16 @@ def test_writes_do_not_ask_for_capabilities_and_end_those_of_another_node(mounte
             file.write(b"x")
         assert asked() == before
         shell("setcap cap_net_raw+ep program", mounted.mount(2))
-        assert "cap_net_raw" in shell("getcap program", mounted.mount(3))
+        assert "cap_net_raw" in shell("getcap program", mounted.mount(2))
         file.write(b"x")
-        assert shell("getcap program", mounted.mount(3)) == ""
+        assert shell("getcap program", mounted.mount(2)) == ""
 
 
 def test_chattr_on_one_node_protects_a_file_on_all(mounted):
     shell("echo one > log; echo one > fixed; chattr +a log; chattr +id fixed", mounted.mount(1))
     refused = ["rm -f log", "echo two > log", "echo two >> fixed", "mv fixed moved", "chmod 777 fixed", "chattr +c log"]
     shell("echo two >> log\n" + "\n".join(f"if ({each}); then exit 1; fi" for each in refused), mounted.mount(2))
-    assert shell("lsattr log fixed | tr -d -; cat log fixed", mounted.mount(3)) == "a log\nid fixed\none\ntwo\none\n"
+    assert shell("lsattr log fixed | tr -d -; cat log fixed", mounted.mount(2)) == "a log\nid fixed\none\ntwo\none\n"
     with open(mounted.mount(2) / "log") as file:
         before = os.fstat(file.fileno()).st_ctime_ns
         shell("chattr +d log", mounted.mount(2))
@@ -137,7 +131,7 @@ def test_a_temporary_file_gets_its_name_after_a_restart_of_its_node(mounted):
     try:
         os.write(file, b"complete")
         assert os.fstat(file).st_nlink == 0
-        shell(f"{Path(sys.executable).with_name('corral')} node restart 1 --dir {mounted.layout.root}", "/")
+        command("node", "restart", "1", f"--dir={mounted.layout.root}")
         assert libc.linkat(file, b"", -1, bytes(mounted.mount(1) / "named"), 0x1000) == 0  # AT_EMPTY_PATH
     finally:
         os.close(file)

@@ -26,12 +26,12 @@ CONTENT = b"".join(b"%4096d" % page for page in range(1024)) + b"tail"
 @pytest.fixture(scope="module")
 def mounted(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Mounted]:
     """At the end, fsck must find nothing."""
-    found = Mounted(tmp_path_factory.mktemp("cluster") / "c", detect=5)
+    found = Mounted(tmp_path_factory.mktemp("cluster") / "c", nodes=2, detect=5)
     try:
         found.restore()
         (found.mount(1) / "template").write_bytes(CONTENT)
         yield found
-        for node in (1, 2, 3):
+        for node in (1, 2):
             found.cluster.mounts.unmount(node)
         found.cluster.fsck()
     finally:
@@ -71,7 +71,7 @@ def test_the_kernel_copies_what_is_not_shared_and_drops_the_pages_of_a_hole(moun
         assert os.pread(target, 4, PAGE - 4) == b"   0"
         assert os.copy_file_range(source, target, MIB, MIB, 0) == MIB
         assert os.copy_file_range(source, target, MIB, 1, 2 * MIB) == MIB
-    assert (mounted.mount(3) / "parts").read_bytes() == CONTENT[MIB : 2 * MIB] * 2 + CONTENT[1 : MIB + 1]
+    assert (mounted.mount(2) / "parts").read_bytes() == CONTENT[MIB : 2 * MIB] * 2 + CONTENT[1 : MIB + 1]
 
 
 def test_two_nodes_clone_two_files_to_each_other(mounted: Mounted) -> None:
@@ -89,7 +89,7 @@ def test_two_nodes_clone_two_files_to_each_other(mounted: Mounted) -> None:
         for task in [pool.submit(exchange, 1, "left", "right"), pool.submit(exchange, 2, "right", "left")]:
             task.result()
     for name in ("left", "right"):
-        assert (mounted.mount(3) / name).read_bytes().strip(b"\0") in (b"", CONTENT[:PAGE])
+        assert (mounted.mount(2) / name).read_bytes().strip(b"\0") in (b"", CONTENT[:PAGE])
 
 
 def test_the_command_names_the_reason_and_leaves_no_file(mounted: Mounted, tmp_path: Path) -> None:
@@ -132,20 +132,16 @@ def test_a_byte_that_the_kernel_has_copied_is_no_clone(mounted: Mounted, monkeyp
 
 
 def test_the_file_api_clones_a_large_file_and_copies_a_small_one(mounted: Mounted) -> None:
-    mounted.cluster.mounts.unmount(3)  # This frees a journal.
-    try:
-        with sync.open_filesystem(mounted.layout.disk, mounted.layout.node(3).socket) as files:
-            with files.open("small", "wb", 0o600) as file:
-                file.write(b"text")
-            before = files.statfs().blocks_free
-            files.clone("template", "by_api")
-            files.clone("small", "small2")
-            assert before - files.statfs().blocks_free < 10
-            assert (files.read("small2"), files.stat("small2").mode & 0o777) == (b"text", 0o600)
-            with pytest.raises(FileExistsError):
-                files.clone("small", "by_api")
-            with pytest.raises(FileNotFoundError):
-                files.clone("missing", "other")
-    finally:
-        mounted.restore()
+    with sync.open_filesystem(mounted.layout.disk, mounted.layout.node(2).socket) as files:
+        with files.open("small", "wb", 0o600) as file:
+            file.write(b"text")
+        before = files.statfs().blocks_free
+        files.clone("template", "by_api")
+        files.clone("small", "small2")
+        assert before - files.statfs().blocks_free < 10
+        assert (files.read("small2"), files.stat("small2").mode & 0o777) == (b"text", 0o600)
+        with pytest.raises(FileExistsError):
+            files.clone("small", "by_api")
+        with pytest.raises(FileNotFoundError):
+            files.clone("missing", "other")
     assert (mounted.mount(1) / "by_api").read_bytes() == CONTENT

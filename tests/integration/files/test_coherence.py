@@ -14,6 +14,7 @@ from corral.fuse.negotiation import linux_version
 from tests.integration.differential import Differential
 from tests.integration.fuse_support import needs_fuse
 from tests.integration.onefile import OneFile
+from tests.support.forms import sized
 from tests.support.real.stories import Mounted, calm_cluster, until
 
 pytestmark = [*needs_fuse, pytest.mark.root]
@@ -25,12 +26,12 @@ def mounted(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Mounted]:
 
 
 def test_one_file_is_the_same_through_every_mount_whatever_is_done_to_it(mounted: Mounted) -> None:
-    for seed in range(2):
-        OneFile([mounted.mount(node) / f"one{seed}" for node in mounted.config.node_ids], seed).run(5.0)
+    for seed in range(sized(1, 2)):
+        OneFile([mounted.mount(node) / f"one{seed}" for node in mounted.config.node_ids], seed).run(sized(3.0, 5.0))
 
 
 def test_every_call_gives_what_it_gives_on_one_machine(mounted: Mounted, tmp_path: Path) -> None:
-    for seed in range(3):
+    for seed in range(sized(1, 3)):
         (here := tmp_path / f"here{seed}").mkdir()
         mounts = [mounted.mount(node) / f"same{seed}" for node in mounted.config.node_ids]
         mounts[0].mkdir()
@@ -109,7 +110,7 @@ def test_mappings_of_direct_descriptors_agree_with_reads_and_writes(mounted: Mou
         assert os.preadv(fds[0], [buffer], 0) == page
         assert buffer[:5] == mappings[1][:5] == b"first"
 
-        for step in range(200):
+        for step in range(sized(80, 200)):
             node, at, action = rng.randrange(2), rng.randrange(8) * page, rng.randrange(4)
             if action == 0:
                 mappings[node][at + step : at + step + 9] = model[at + step : at + step + 9] = rng.randbytes(9)

@@ -14,7 +14,7 @@ import pytest
 from corral.api.gfs import RWF_APPEND
 from tests.integration.commands import command
 from tests.integration.fuse_support import needs_fuse
-from tests.support.real.stories import calm_cluster, until
+from tests.support.real.stories import until
 
 pytestmark = [*needs_fuse, pytest.mark.root, pytest.mark.slow]
 
@@ -26,11 +26,6 @@ with open(sys.argv[1], "r+b") as file, mmap.mmap(file.fileno(), 0) as pages:
     while not pages[-1]:
         pages[0] = 1 + pages[0] % 200
 """
-
-
-@pytest.fixture(scope="module")
-def mounted(tmp_path_factory):
-    yield from calm_cluster(tmp_path_factory.mktemp("cluster") / "c")
 
 
 @contextmanager

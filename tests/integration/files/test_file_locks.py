@@ -13,6 +13,7 @@ import pytest
 
 from tests.integration.fuse_support import Server, mountpoint_in, needs_fuse
 from tests.integration.locks_beside import TIMEOUT, WAITS, Beside
+from tests.support.forms import sized
 from tests.support.real.stories import Mounted, calm_cluster
 
 pytestmark = [pytest.mark.slow, *needs_fuse]
@@ -70,7 +71,7 @@ def test_random_locks_on_several_nodes_go_as_on_a_local_file(
     mounted.mount(1).joinpath(f"random{seed}").mkdir()
     beside = Beside(tmp_path, [mounted.mount(node) / f"random{seed}" for node in nodes], seed)
     try:
-        beside.run(250)
+        beside.run(sized(150, 250))
         assert {"null", WAITS, "EAGAIN"} <= beside.answers
     finally:
         beside.end()

@@ -10,7 +10,6 @@ import pytest
 
 from tests.integration.fuse_support import needs_fuse
 from tests.support import manual
-from tests.support.real.stories import calm_cluster
 
 GUIDE = (Path(__file__).parents[3] / "docs/workloads/file-servers.md").read_text()
 PROGRAMS = ("smbd", "smbclient", "rsync", "setfacl", "setfattr", "setcap")
@@ -74,11 +73,6 @@ find . -type f | sort | xargs cksum
 """
 
 
-@pytest.fixture(scope="module")
-def mounted(tmp_path_factory):
-    yield from calm_cluster(tmp_path_factory.mktemp("cluster") / "c")
-
-
 def shell(script, cwd, *namespaces):
     """With a namespace of processes, the servers of a script end with it."""
     argv = ["unshare", *namespaces, "--kill-child", "sh", "-ec", script]
@@ -100,16 +94,16 @@ def test_two_samba_servers_share_files_streams_and_windows_acls(mounted, tmp_pat
         (tmp_path / f"smb{node}.conf").write_text(text)
     lines = shell(SAMBA, tmp_path, "--net", "--pid", "--mount-proc").splitlines()
     assert lines == ["second", "second", "ACL:S-1-5-21-9-9-9-1234:1/0x0/0x001f01ff", "attributes: HA (22)"]
-    assert os.listdir(mounted.mount(3) / "share") == []
+    assert os.listdir(mounted.mount(1) / "share") == []
 
 
 def test_rsync_copies_a_tree_there_and_back_without_a_difference(mounted, tmp_path):
     shell(TREE, tmp_path)
     shell(f"rsync -aAXHS tree/ {mounted.mount(1)}/tree/; rsync -aAXHS {mounted.mount(2)}/tree/ back/", tmp_path)
-    assert shell(f"rsync -aAXHSnci tree/ {mounted.mount(3)}/tree/", tmp_path) == ""
+    assert shell(f"rsync -aAXHSnci tree/ {mounted.mount(2)}/tree/", tmp_path) == ""
     original = sorted(shell(DESCRIBE, tmp_path / "tree").splitlines())
     assert sum("system.posix_acl" in line for line in original) == 5
-    for copy in (tmp_path / "back", mounted.mount(3) / "tree"):
+    for copy in (tmp_path / "back", mounted.mount(2) / "tree"):
         assert sorted(shell(DESCRIBE, copy).splitlines()) == original
         assert (copy / "sparse").stat().st_blocks < 100
 

@@ -17,18 +17,13 @@ from corral.mount import servers
 from corral.real.disk import aio
 from tests.integration.fuse_support import needs_fuse
 from tests.support.real.directio import read_direct
-from tests.support.real.stories import Mounted, calm_cluster
+from tests.support.real.stories import Mounted
 
 pytestmark = [*needs_fuse, pytest.mark.root]
 
 MIB = 1 << 20
 DEPTH = 400
 libc = ctypes.CDLL(None, use_errno=True)
-
-
-@pytest.fixture(scope="module")
-def mounted(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Mounted]:
-    yield from calm_cluster(tmp_path_factory.mktemp("cluster") / "c")
 
 
 class Flood(threading.Thread):

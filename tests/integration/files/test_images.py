@@ -17,6 +17,7 @@ from pathlib import Path
 import pytest
 
 from tests.integration.fuse_support import needs_fuse
+from tests.support.forms import sized
 from tests.support.real.directio import (
     MIB,
     PAGE,
@@ -35,7 +36,8 @@ from tests.support.real.stories import Mounted, until
 pytestmark = [*needs_fuse, pytest.mark.root, pytest.mark.slow]
 
 NODES = (1, 2, 3)
-CALLS = int(os.environ.get("CALLS", "250"))  # of the random tests
+CALLS = int(os.environ.get("CALLS", sized("100", "250")))  # of the random tests
+MOVES = sized(6, 21)
 SIZE = 4 * MIB
 FILLING = b"\xee" * (64 * PAGE)
 
@@ -89,12 +91,12 @@ def is_filling(path: Path) -> bool:
 
 
 @pytest.mark.skipif(shutil.which("fio") is None, reason="needs fio (apt-get install fio)")
-def test_fio_finds_its_data_after_each_of_twenty_moves(mounted: Mounted, image: dict[int, Path]) -> None:
+def test_fio_finds_its_data_after_each_move(mounted: Mounted, image: dict[int, Path]) -> None:
     """Each node has the image open, as the target of a migration has. No writer flushes, and each round overwrites
     every block with a pattern of its own that includes the offset."""
     command = ["fio", "--direct=1", "--ioengine=libaio", "--iodepth=32", "--thread", "--bs=16k", "--stonewall"]
     command += ["--verify=pattern", "--verify_state_save=0", "--verify_fatal=1"]
-    for move in range(21):
+    for move in range(MOVES):
         here, there = (f"--filename={image[NODES[step % 3]]}" for step in (move, move + 1))
         pattern = f"--verify_pattern=0x{move + 1:02x}%o"
         command += [f"--name=write{move}", here, pattern, "--rw=randwrite", "--do_verify=0"]
@@ -104,7 +106,7 @@ def test_fio_finds_its_data_after_each_of_twenty_moves(mounted: Mounted, image: 
             stack.enter_context(opened(path, os.O_DIRECT))
         done = subprocess.run(command, capture_output=True, text=True, timeout=300, check=False)
     assert done.returncode == 0, done.stderr
-    assert image[2].read_bytes()[0] == 21
+    assert image[2].read_bytes()[0] == MOVES
     for node in NODES:
         figures = [each["figures"] or {} for each in mounted.ask(node, "figures")]
         assert any(each["fuse"]["direct"] for each in figures if "fuse" in each), "the direct loop was not tested"
@@ -139,8 +141,10 @@ def test_qemu_learns_that_it_may_use_sectors(image: dict[int, Path]) -> None:
         assert struct.unpack("=III", fcntl.ioctl(fd, 0x800C581E, bytes(12)))[:2] == (512, 512)
 
 
-@pytest.mark.parametrize("node", [1, 2], ids=["here", "elsewhere"])
-@pytest.mark.parametrize("how", ["truncate", "punch", "remove"])
+RELEASES = [("truncate", 2), ("punch", 1), ("remove", 2), ("truncate", 1), ("punch", 2), ("remove", 1)]
+
+
+@pytest.mark.parametrize(("how", "node"), sized(RELEASES[:3], RELEASES))
 def test_no_write_reaches_a_block_that_the_image_has_given_up(image: dict[int, Path], how: str, node: int) -> None:
     """The disk is full, so another file takes the blocks as soon as they are free. The guest competes for them."""
     other = image[node].with_name("other")
@@ -148,7 +152,7 @@ def test_no_write_reaches_a_block_that_the_image_has_given_up(image: dict[int, P
     with Guest(image[1], SIZE) as guest:
         if how == "remove":
             image[node].unlink()
-        for _ in range(3):
+        for _ in range(sized(2, 3)):
             if how == "truncate":
                 os.truncate(image[node], 0)
             elif how == "punch":
@@ -208,7 +212,7 @@ def test_a_full_disk_refuses_writes_into_holes_until_there_is_space(image: dict[
 def test_readers_see_every_write_that_has_returned(image: dict[int, Path], node: int) -> None:
     """Only the first number of a page is compared, because a read may overlap a write, as on a local disk."""
     with Guest(image[1], SIZE // 4) as guest, opened(image[node]) as fd, opened(image[node], os.O_DIRECT) as direct:
-        for _ in range(5):
+        for _ in range(sized(2, 5)):
             for read in (os.pread, lambda _, length, offset: read_direct(direct, offset, length)):
                 acknowledged = dict(guest.acknowledged)
                 content = read(fd, SIZE // 4, 0)

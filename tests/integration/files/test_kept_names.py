@@ -9,16 +9,11 @@ from pathlib import Path
 import pytest
 
 from tests.integration.fuse_support import needs_fuse
-from tests.support.real.stories import Mounted, calm_cluster
+from tests.support.real.stories import Mounted
 
 pytestmark = [*needs_fuse, pytest.mark.root]
 
 ROUNDS = 8  # the change must be quicker than the validity of the name, which it is not always
-
-
-@pytest.fixture(scope="module")
-def mounted(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Mounted]:
-    yield from calm_cluster(tmp_path_factory.mktemp("cluster") / "c")
 
 
 def sites(mounted: Mounted, name: str) -> Iterator[tuple[Path, Path]]:

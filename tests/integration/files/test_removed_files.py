@@ -11,7 +11,6 @@ import time
 import pytest
 
 from tests.integration.fuse_support import needs_fuse
-from tests.support.real.stories import calm_cluster
 
 pytestmark = [*needs_fuse, pytest.mark.root]
 
@@ -20,11 +19,6 @@ HANDLE_MAX = 128
 AT_FDCWD = -100
 IN_DELETE_SELF = 0x400
 libc = ctypes.CDLL(None, use_errno=True)
-
-
-@pytest.fixture(scope="module")
-def mounted(tmp_path_factory):
-    yield from calm_cluster(tmp_path_factory.mktemp("cluster") / "c")
 
 
 def handle_of(path):

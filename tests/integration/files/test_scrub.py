@@ -8,7 +8,7 @@ import pytest
 
 from tests.integration.commands import command
 from tests.integration.fuse_support import needs_fuse
-from tests.support.real.stories import until
+from tests.support.real.stories import give_up, until
 
 pytestmark = [*needs_fuse, pytest.mark.root, pytest.mark.slow]
 
@@ -50,4 +50,4 @@ def test_a_scrub_names_damage_has_a_held_file_rewritten_and_informs_health(tmp_p
         assert "is skipped" in command("gfs", "scrub", "--due", str(two)).stdout
         assert "no mountpoint of corral" in command("gfs", "scrub", str(tmp_path), check=False).stderr
     finally:
-        command("down", here, check=False)
+        give_up(tmp_path / "cluster")
