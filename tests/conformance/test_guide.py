@@ -1,5 +1,6 @@
 """The example of docs/python/providers.md gives the documented result."""
 
+import os
 import re
 import subprocess
 import sys
@@ -23,7 +24,8 @@ def example(tmp_path: Path) -> Path:
 def run(directory: Path, *options: str) -> str:
     """Without a temporary directory of its own, pytest would remove those of earlier runs, which can take minutes."""
     command = [sys.executable, "-m", "pytest", "-q", "-rs", f"--basetemp={directory}/temporary", *options]
-    return subprocess.run(command, cwd=directory, capture_output=True, text=True, timeout=120, check=False).stdout
+    plain = os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}  # The example needs no plugin.
+    return subprocess.run(command, cwd=directory, env=plain, capture_output=True, text=True, timeout=120).stdout
 
 
 def test_the_example_passes(example: Path) -> None:
