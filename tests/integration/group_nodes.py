@@ -1,4 +1,4 @@
-"""A local cluster of three nodes with programs that are members of groups."""
+"""A local cluster with programs that are members of groups."""
 
 import asyncio
 import subprocess
@@ -25,9 +25,9 @@ asyncio.run(main())
 
 
 class Nodes:
-    def __init__(self, root: Path, detect: float) -> None:
+    def __init__(self, root: Path, detect: float, count: int = 3) -> None:
         self.layout = Layout(root)
-        self.config = make(self.layout, 3, detect=detect)
+        self.config = make(self.layout, count, detect=detect)
         write(self.config, self.layout.config)
         self.cluster = LocalCluster(self.layout, self.config, lambda _: None)
         self._programs: list[subprocess.Popen[str]] = []
@@ -52,11 +52,14 @@ class Nodes:
         assert process.stdout.readline() == "ready\n"
         return process
 
-    def end(self) -> None:
-        """A test that failed leaves programs that no longer matter."""
-        for process in self._programs:
+    def end_programs(self) -> None:
+        while self._programs:
+            process = self._programs.pop()
             process.kill()
             process.communicate()
+
+    def end(self) -> None:
+        self.end_programs()
         self.cluster.abandon()
 
 

@@ -3,7 +3,6 @@
 import os
 import shutil
 import subprocess
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -11,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from corral.localcluster.layout import Layout
+from corral.mount import images
+from tests.integration import commands
 from tests.support.real.stories import give_up
-
-CORRAL = [sys.executable, "-m", "corral.cli.main"]
 
 
 @contextmanager
@@ -29,10 +28,7 @@ def local_cluster(directory: Path, *options: str, nodes: int) -> Iterator[Layout
 def cluster_with_disk(directory: Path, *, nodes: int = 1) -> Iterator[Layout]:
     """The image is `disk.img` in `directory`. For tests in which no node fails: one that is slow is not fenced soon."""
     with local_cluster(directory, "--detect=5", nodes=nodes) as layout:
-        disk = directory / "disk.img"
-        with disk.open("wb") as image:
-            image.truncate(128 << 20)
-        command("gfs", "mkfs", str(disk), f"--table={layout.load().name}:home", "--journals=3", "--yes")
+        images.mkfs(layout.disk, 128 << 20, cluster=layout.load().name, name="home", journals=3, tell=print)
         yield layout
 
 
@@ -53,6 +49,4 @@ def loop_device(image: Path, *options: str) -> Iterator[str]:
 
 
 def command(*arguments: str) -> str:
-    done = subprocess.run([*CORRAL, *arguments], capture_output=True, text=True, timeout=120, check=False)
-    assert done.returncode == 0, done.stderr
-    return done.stdout
+    return commands.command(*arguments).stdout

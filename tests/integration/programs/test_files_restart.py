@@ -13,6 +13,7 @@ import pytest
 from corral.localcluster.layout import Layout
 from corral.mount import processes
 from tests.integration.localdisk import cluster_with_disk, command
+from tests.support.forms import sized
 
 pytestmark = pytest.mark.slow
 
@@ -26,9 +27,9 @@ for line in sys.stdin:
         print("error", error.errno, error.strerror, flush=True)
 """
 WRITER = """
-errors, done, ends = [], [], threading.Event()
+errors, done, ends, rest = [], [], threading.Event(), 0
 def write():
-    while not ends.is_set():
+    while not ends.wait(rest):
         try:
             fs.pipe(f"/{len(done) % 10}", b"%d" % len(done))
             done.append(int(fs.cat(f"/{len(done) % 10}")))
@@ -100,7 +101,8 @@ def test_programs_live_through_a_stop_of_corrald(tmp_path: Path, start: Start) -
         assert holder("reader.read(), files.stat('not synced').nlink") == r"(b'e\n', 2)"
         assert holder("log.write('two')").startswith("error 5 corrald has stopped; log was open for writing")
         assert holder("log.close(), reader.flock()") == "(None, None)"
-        for number in (1, 2):
+        for number, rest in ((1, sized(0.1, 0)), (2, 0)):  # A stop of its own node meets the writer in a call.
+            busy(f"(rest := {rest})")
             node(layout, "stop", number)
             node(layout, "start", number)
             busy("progress()")

@@ -192,6 +192,18 @@ def test_a_program_that_forgets_to_close_loses_nothing(place: dict[str, str], fs
     assert fs.cat("forgotten") == b"words"
 
 
+# It makes each change in a child that then kills itself. The children share only the imports.
+DYING = """
+import fsspec, os, sys, corral.files.opening, corral.integrations.fsspec
+for change in sys.stdin:
+    if not (child := os.fork()):
+        fs = fsspec.filesystem('corral', device=sys.argv[1], socket=sys.argv[2])
+        exec(change)
+        os.kill(os.getpid(), 9)
+    print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]), flush=True)
+"""
+
+
 def test_what_returned_is_on_the_disk_when_the_process_is_killed(place: dict[str, str], fs: CorralFileSystem) -> None:
     changes = {
         "with fs.open('a', 'wb') as file: file.write(b'1')": ["/a"],
@@ -203,16 +215,13 @@ def test_what_returned_is_on_the_disk_when_the_process_is_killed(place: dict[str
         "fs.rm_file('b')": [],
         "with fs.transaction: fs.pipe('f', b'2')": ["/f"],
     }
-    for change, found in changes.items():
-        program = [
-            "import fsspec, os, sys",
-            "fs = fsspec.filesystem('corral', device=sys.argv[1], socket=sys.argv[2])",
-            change,
-            "os.kill(os.getpid(), 9)",
-        ]
-        dying = [sys.executable, "-c", "\n".join(program), *place.values()]
-        assert subprocess.run(dying, check=False).returncode == -9
-        assert fs.find("/", withdirs=True)[1:] == found, change
+    argv = [sys.executable, "-c", DYING, *place.values()]
+    with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as dying:
+        assert dying.stdout is not None
+        for change, found in changes.items():
+            print(change, file=dying.stdin, flush=True)
+            assert dying.stdout.readline() == "-9\n"
+            assert fs.find("/", withdirs=True)[1:] == found, change
 
 
 def test_errors_name_the_cause_and_the_path(place: dict[str, str], fs: CorralFileSystem, tmp_path: Path) -> None:

@@ -14,6 +14,7 @@ import pytest
 import corral
 from corral.api.group import MESSAGE_MAX, NODE_DOWN, PROCESS_DOWN, TOO_SLOW, GroupChange
 from corral.ipc import groups as group_wire
+from tests.integration import commands
 from tests.integration.group_nodes import SECONDS, Nodes, run, until_view
 
 pytestmark = pytest.mark.slow
@@ -23,9 +24,9 @@ WAITS = "await asyncio.sleep(1000)"
 BLOCKS = "import time; time.sleep(1000)"
 
 
-def started(root: Path, detect: float) -> Iterator[Nodes]:
+def started(root: Path, detect: float, count: int) -> Iterator[Nodes]:
     """`detect` is the time in seconds until a silent node has failed; a slow program has five times as long."""
-    nodes = Nodes(root, detect)
+    nodes = Nodes(root, detect, count)
     try:
         nodes.start()
         yield nodes
@@ -33,15 +34,29 @@ def started(root: Path, detect: float) -> Iterator[Nodes]:
         nodes.end()
 
 
+@pytest.fixture(scope="module")
+def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Nodes]:
+    yield from started(tmp_path_factory.mktemp("shared") / "c", 0.5, 3)
+
+
 @pytest.fixture
-def nodes(tmp_path: Path) -> Iterator[Nodes]:
-    yield from started(tmp_path / "c", 0.5)
+def nodes(shared: Nodes) -> Iterator[Nodes]:
+    """Three nodes that a test may kill. The next test starts them again."""
+    shared.start()
+    yield shared
+    shared.end_programs()
+
+
+async def later_events(cluster: Any, topic: str) -> Any:
+    """Subscribes to the events of corral, without those of earlier tests."""
+    channel = await cluster.channel("corral")
+    return channel.subscribe(topic, after=await channel.last_id())
 
 
 @pytest.fixture(scope="module")
 def calm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Nodes]:
-    """The tests that wait for no failure share this cluster. Each has groups and channels of its own."""
-    yield from started(tmp_path_factory.mktemp("calm") / "c", 5)
+    """The tests that wait for no failure share this node. Each has groups and channels of its own."""
+    yield from started(tmp_path_factory.mktemp("calm") / "c", 5, 1)
 
 
 async def until_left(group: Any, reason: str) -> GroupChange:
@@ -96,7 +111,7 @@ def test_a_program_that_does_not_read_is_out_after_a_while(nodes: Nodes) -> None
             await asyncio.to_thread(nodes.program, node, "slow", then) for node, then in ((2, BLOCKS), (3, WAITS))
         ]
         async with nodes.connect(1) as cluster:
-            watching = (await cluster.channel("corral")).subscribe("group")
+            watching = await later_events(cluster, "group")
             group = await cluster.group("slow")
             out = 0
             flood = asyncio.create_task(send_for_ever(group))
@@ -146,9 +161,9 @@ def test_the_state_comes_from_another_member_when_the_donor_dies(nodes: Nodes) -
 def test_the_log_names_a_donor_that_does_not_take_its_messages(nodes: Nodes) -> None:
     async def main() -> None:
         async with nodes.connect(1) as one, nodes.connect(2) as two:
-            watching = (await one.channel("corral")).subscribe("group")
-            donor = await one.group("state", snapshot=lambda: b"x", restore=lambda state: None)
-            joiner = await two.group("state", snapshot=lambda: b"", restore=lambda state: None)
+            watching = await later_events(one, "group")
+            donor = await one.group("unread", snapshot=lambda: b"x", restore=lambda state: None)
+            joiner = await two.group("unread", snapshot=lambda: b"", restore=lambda state: None)
             text = json.loads((await anext(watching)).data)["text"]
             assert f"waits for the state of the group: process {donor.me.pid}" in text
             reading = asyncio.create_task(read(donor))
@@ -234,7 +249,7 @@ async def connected(nodes: Nodes, node: int) -> Any:
 def test_a_long_wait_for_a_lock_is_an_event(nodes: Nodes) -> None:
     async def main() -> None:
         async with nodes.connect(1) as one, nodes.connect(2) as two:
-            watching = (await one.channel("corral")).subscribe("lock")
+            watching = await later_events(one, "lock")
             holder, waiter = await one.lockspace("waits"), await two.lockspace("waits")
             async with holder.lock("busy"):
                 waiting = asyncio.ensure_future(waiter.lock("busy", timeout=60))
@@ -249,9 +264,12 @@ def test_a_long_wait_for_a_lock_is_an_event(nodes: Nodes) -> None:
 
 
 def test_the_command_line(calm: Nodes) -> None:
-    command = [sys.executable, "-m", "corral.cli.main", "--socket", str(calm.layout.node(1).socket)]
+    socket = "--socket", str(calm.layout.node(1).socket)
+    command = [*commands.CORRAL, *socket]
 
     def call(*arguments: str, text: str | None = None) -> str:
+        if text is None:
+            return commands.command(*socket, *arguments).stdout
         done = subprocess.run([*command, *arguments], input=text, capture_output=True, text=True, timeout=SECONDS)
         assert done.returncode == 0, done.stderr
         return done.stdout
@@ -278,25 +296,28 @@ def test_the_command_line(calm: Nodes) -> None:
 
 
 def test_the_command_line_names_what_is_wrong(calm: Nodes) -> None:
-    command = [sys.executable, "-m", "corral.cli.main", "--socket", str(calm.layout.node(1).socket)]
+    socket = "--socket", str(calm.layout.node(1).socket)
+    command = [*commands.CORRAL, *socket]
 
-    def refusal(*arguments: str | bytes, text: bytes | None = None) -> str:
-        given: Any = {"stdin": subprocess.DEVNULL} if text is None else {"input": text}
-        done = subprocess.run([*command, *arguments], capture_output=True, timeout=SECONDS, **given)
+    def refusal(*arguments: Any, text: str | None = None) -> str:
+        if text is None:
+            done = commands.command(*socket, *arguments, check=False)
+        else:
+            done = subprocess.run([*command, *arguments], input=text, capture_output=True, text=True, timeout=SECONDS)
         assert done.returncode == 1, done
-        (sentence,) = done.stderr.decode().splitlines()
+        (sentence,) = done.stderr.splitlines()
         return sentence
 
-    long, large = "n" * 65, b"x" * (MESSAGE_MAX + 1)
+    long, large = "n" * 65, "x" * (MESSAGE_MAX + 1)
     assert "has 1 to 64 bytes, not 65" in refusal("group", "send", long, "x")
     assert "has 1 to 64 bytes, not 65" in refusal("group", "members", long)
     assert "has 1 to 64 bytes, not 65" in refusal("event", "publish", long, "t", "x")
     assert "has 1 to 256 bytes, not 0" in refusal("event", "subscribe", "c", "")
-    assert "cannot be encoded in UTF-8" in refusal("event", "publish", "c", b"\xff", "x")
+    assert "cannot be encoded in UTF-8" in refusal("event", "publish", "c", b"\xff", "x", text="")
     assert f"is 0 to {1 << 53}, not {1 << 64}" in refusal("event", "subscribe", "c", "--after", str(1 << 64))
     assert "at most 1000000 bytes" in refusal("event", "publish", "c", "t", text=large)
     assert f"at most {MESSAGE_MAX} bytes" in refusal("group", "send", "g", text=large)
-    assert f"more than {MESSAGE_MAX} bytes" in refusal("group", "join", "g", "--quiet", text=large + b"xx")
+    assert f"more than {MESSAGE_MAX} bytes" in refusal("group", "join", "g", "--quiet", text=large + "xx")
 
 
 def test_the_command_line_sends_bytes_and_reads_any_standard_input(calm: Nodes, tmp_path: Path) -> None:

@@ -20,12 +20,11 @@ from corral import sync
 from corral.api.dlm import CONVERT, EX, NL, PERSISTENT, PR, VALBLK, Completion, Request
 from corral.localcluster.cluster import LocalCluster
 from corral.mount import processes
-from tests.integration.commands import Local, command, local
+from tests.integration.commands import Local, command
 from tests.integration.localdisk import local_cluster
+from tests.support.forms import sized
 
 pytestmark = pytest.mark.slow
-
-__all__ = ["local"]  # a fixture
 
 
 @pytest.fixture(scope="module")
@@ -33,6 +32,63 @@ def calm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Local]:
     """The tests in which no node fails share this cluster. Each has lockspaces and disks of its own."""
     with local_cluster(tmp_path_factory.mktemp("calm") / "c", "--detect=5", nodes=3) as layout:
         yield Local(layout.root)
+
+
+@pytest.fixture(scope="module")
+def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Local]:
+    with local_cluster(tmp_path_factory.mktemp("shared") / "c", nodes=3) as layout:
+        yield Local(layout.root)
+
+
+@pytest.fixture
+def local(shared: Local) -> Local:
+    """Three nodes that a test may kill. The next test starts them again."""
+    shared.start(1, 2, 3)
+    return shared
+
+
+def test_who_holds_and_who_waits_is_seen_from_outside_and_what_the_dead_left_is_purged(calm: Local) -> None:
+    """This test comes first, because it compares the list of all lockspaces."""
+
+    def asked(name: str, *options: str) -> "subprocess.CompletedProcess[str]":
+        return command("--socket", calm.socket(1), "dlm", "query", "seen", name, *options, check=False)
+
+    async def story() -> None:
+        async with corral.connect(calm.socket(2)) as two, asyncio.timeout(60):
+            space = await two.lockspace("seen")
+            held = await space.lock("a", corral.EX)
+            waiting = asyncio.ensure_future(space.lock("a", corral.PR)._acquire())
+            answers: asyncio.Queue[Completion] = asyncio.Queue()
+            space.submit(
+                [Request("lock", b"part", corral.EX, PERSISTENT, range=(0, 9))],
+                lambda _handle, completion: answers.put_nowait(completion),
+            )
+            assert (await answers.get()).status == 0
+            found = json.loads((await asyncio.to_thread(asked, "a", "--json")).stdout)
+            assert [(lock["node"], lock["state"], lock["granted"], lock["requested"]) for lock in found["locks"]] == [
+                (2, "granted", "EX", "-"),
+                (2, "waiting", "-", "PR"),
+            ]
+            assert "EX 0-9" in (await asyncio.to_thread(asked, "part")).stdout
+            await held.unlock()
+            await (await waiting).unlock()
+
+    asyncio.run(story())
+    assert "EX 0-9" in asked("part").stdout, "its client is gone, it stays"
+    command("--socket", calm.socket(1), "dlm", "purge", "seen", "--node", "2")
+    nobody = asked("part")
+    deadline = time.monotonic() + 60
+    while nobody.returncode == 0 and "EX" in nobody.stdout and time.monotonic() < deadline:
+        nobody = asked("part")
+    assert "EX" not in nobody.stdout
+    other = asked("a", "--value-size", "64")
+    assert other.returncode == 1
+    assert other.stderr.count("\n") == 1
+    assert "value blocks of 32 bytes" in other.stderr
+    for asking in (("query", "sene", "a"), ("purge", "sene")):
+        mistyped = command("--socket", calm.socket(1), "dlm", *asking, check=False)
+        assert mistyped.returncode == 1
+        assert mistyped.stderr == "corral: there is no lockspace 'sene'; there are: seen\n"  # still
 
 
 def test_a_lock_passes_from_a_killed_node_to_a_waiter_with_a_larger_token(local: Local) -> None:
@@ -111,48 +167,6 @@ def test_a_lockspace_has_one_length_of_value_blocks_on_all_nodes(calm: Local) ->
     asyncio.run(story())
 
 
-def test_who_holds_and_who_waits_is_seen_from_outside_and_what_the_dead_left_is_purged(local: Local) -> None:
-    def asked(name: str, *options: str) -> "subprocess.CompletedProcess[str]":
-        return command("--socket", local.socket(1), "dlm", "query", "seen", name, *options, check=False)
-
-    async def story() -> None:
-        async with corral.connect(local.socket(2)) as two, asyncio.timeout(60):
-            space = await two.lockspace("seen")
-            held = await space.lock("a", corral.EX)
-            waiting = asyncio.ensure_future(space.lock("a", corral.PR)._acquire())
-            answers: asyncio.Queue[Completion] = asyncio.Queue()
-            space.submit(
-                [Request("lock", b"part", corral.EX, PERSISTENT, range=(0, 9))],
-                lambda _handle, completion: answers.put_nowait(completion),
-            )
-            assert (await answers.get()).status == 0
-            found = json.loads((await asyncio.to_thread(asked, "a", "--json")).stdout)
-            assert [(lock["node"], lock["state"], lock["granted"], lock["requested"]) for lock in found["locks"]] == [
-                (2, "granted", "EX", "-"),
-                (2, "waiting", "-", "PR"),
-            ]
-            assert "EX 0-9" in (await asyncio.to_thread(asked, "part")).stdout
-            await held.unlock()
-            await (await waiting).unlock()
-
-    asyncio.run(story())
-    assert "EX 0-9" in asked("part").stdout, "its client is gone, it stays"
-    command("--socket", local.socket(1), "dlm", "purge", "seen", "--node", "2")
-    nobody = asked("part")
-    deadline = time.monotonic() + 60
-    while nobody.returncode == 0 and "EX" in nobody.stdout and time.monotonic() < deadline:
-        nobody = asked("part")
-    assert "EX" not in nobody.stdout
-    other = asked("a", "--value-size", "64")
-    assert other.returncode == 1
-    assert other.stderr.count("\n") == 1
-    assert "value blocks of 32 bytes" in other.stderr
-    for asking in (("query", "sene", "a"), ("purge", "sene")):
-        mistyped = command("--socket", local.socket(1), "dlm", *asking, check=False)
-        assert mistyped.returncode == 1
-        assert mistyped.stderr == "corral: there is no lockspace 'sene'; there are: seen\n"  # still
-
-
 def test_an_operator_releases_the_lockspace_of_programs_that_have_ended(calm: Local) -> None:
     def release(*options: str) -> "subprocess.CompletedProcess[str]":
         return command("--socket", calm.socket(1), "dlm", "release", "left", *options, check=False)
@@ -201,8 +215,15 @@ def test_a_lockspace_is_made_once_and_released_when_unused_or_by_force(calm: Loc
     asyncio.run(story())
 
 
-@pytest.mark.parametrize("whole", [True, False], ids=["its-node", "its-lock-service"])
-@pytest.mark.parametrize("kept", [True, False], ids=["kept", "held"])
+LOSSES = [
+    pytest.param(True, False, id="kept-its-lock-service"),
+    pytest.param(False, True, id="held-its-node"),
+    pytest.param(True, True, id="kept-its-node"),
+    pytest.param(False, False, id="held-its-lock-service"),
+]
+
+
+@pytest.mark.parametrize(("kept", "whole"), sized(LOSSES[:2], LOSSES))
 def test_a_client_too_busy_to_hear_of_its_loss_counts_on_its_lock_no_longer_than_it_may(
     local: Local, whole: bool, kept: bool
 ) -> None:
@@ -477,26 +498,31 @@ def test_a_fork_of_a_holder_holds_nothing(calm: Local) -> None:
         holder.communicate()
 
 
-def test_a_client_that_dies_frees_its_locks_at_once(local: Local) -> None:
+def test_a_client_that_dies_frees_its_locks_at_once(calm: Local) -> None:
+    def last_round() -> object:
+        groups = json.loads(command("--socket", calm.socket(1), "cman", "groups", "--json").stdout)
+        (group,) = (each for each in groups if "dlm:dies" in each.values())
+        return group["round"]
+
     script = (
         "import asyncio, corral, sys\n"
         "async def main():\n"
         "    async with corral.connect(sys.argv[1]) as cluster:\n"
-        "        space = await cluster.lockspace('s')\n"
+        "        space = await cluster.lockspace('dies')\n"
         "        await space.lock('a')\n"
         "        print('held', flush=True)\n"
         "        await asyncio.sleep(60)\n"
         "asyncio.run(main())\n"
     )
-    holder = subprocess.Popen([sys.executable, "-c", script, local.socket(1)], stdout=subprocess.PIPE)
+    holder = subprocess.Popen([sys.executable, "-c", script, calm.socket(1)], stdout=subprocess.PIPE)
     try:
         assert holder.stdout is not None
         assert holder.stdout.readline() == b"held\n"
-        rounds = json.loads(command("--socket", local.socket(1), "cman", "groups", "--json").stdout)[0]["round"]
+        rounds = last_round()
 
         async def take() -> None:
-            async with corral.connect(local.socket(1)) as cluster:
-                space = await cluster.lockspace("s")
+            async with corral.connect(calm.socket(1)) as cluster:
+                space = await cluster.lockspace("dies")
                 with pytest.raises(corral.WouldBlock):
                     await space.lock("a", wait=False)
                 holder.kill()
@@ -504,7 +530,7 @@ def test_a_client_that_dies_frees_its_locks_at_once(local: Local) -> None:
                 await held.unlock()
 
         asyncio.run(take())
-        after = json.loads(command("--socket", local.socket(1), "cman", "groups", "--json").stdout)[0]["round"]
+        after = last_round()
         assert after == rounds  # without a round
     finally:
         holder.kill()

@@ -22,6 +22,7 @@ from corral import recipes, sync
 from corral.localcluster.cluster import LocalCluster
 from corral.mount import processes
 from tests.integration.localdisk import local_cluster
+from tests.support.forms import sized
 
 pytestmark = pytest.mark.slow
 
@@ -133,12 +134,14 @@ def take_a_turn(space: sync.Space, rng: random.Random, own: str, last: dict[str,
 def test_threads_and_the_loop_share_a_connection_across_a_restart(
     nodes: Nodes, seed: int, fault: Callable[[Nodes], None]
 ) -> None:
-    ends, turns = threading.Event(), [0] * 5
+    ends, is_back, turns = threading.Event(), threading.Event(), [0] * 5
     last: dict[str, sync.Held] = {}
 
     def work(number: int, space: sync.Space) -> None:
         rng, losses = random.Random(seed * 100 + number), 0
         while not ends.is_set():
+            if not number and first.lost_reason:
+                is_back.wait(0.1)  # The thread of node 1 has no competitor while node 2 is away.
             try:
                 take_a_turn(space, rng, f"{number} {losses}", last)
                 turns[number] += 1
@@ -147,7 +150,7 @@ def test_threads_and_the_loop_share_a_connection_across_a_restart(
                 losses += 1
 
     def wait_turns() -> None:
-        goals, deadline = [each + 150 for each in turns], time.monotonic() + 120
+        goals, deadline = [each + sized(50, 150) for each in turns], time.monotonic() + 120
         while any(map(int.__lt__, turns, goals)) and not any(each.done() for each in workers):
             assert time.monotonic() < deadline, f"a thread stands still: {turns}"
             time.sleep(0.02)
@@ -161,6 +164,7 @@ def test_threads_and_the_loop_share_a_connection_across_a_restart(
             sys.setswitchinterval(1e-5)
             wait_turns()
             fault(nodes)
+            is_back.set()
             wait_turns()
         finally:
             sys.setswitchinterval(interval)

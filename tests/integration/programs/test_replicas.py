@@ -19,9 +19,12 @@ from corral.recipes import Jobs, SharedDict, blocking, replica
 from corral.recipes.stored import PROBE_SECONDS
 from tests.integration.fuse_support import needs_fuse
 from tests.integration.localdisk import command, local_cluster
+from tests.support.forms import sized
 from tests.support.real.stories import Mounted
 
 pytestmark = pytest.mark.slow
+
+REST = sized(0.08, 0.02)  # seconds between two changes of a user
 
 # It puts jobs until an error, and prints each confirmed one. With a job of its own, a failure of its mount bars it.
 PRODUCER = """
@@ -66,13 +69,13 @@ async def story(directory: Path, sockets: list[Path]) -> None:
             value = await shared.read("count")
             if await shared.replace("count", value, value + 1):
                 added.append(value)
-            await asyncio.sleep(0.02)
+            await asyncio.sleep(REST)
 
     async def produce(jobs: Jobs) -> None:
         for number in count():
             await jobs.put(number)
             put.append(number)
-            await asyncio.sleep(0.02)
+            await asyncio.sleep(REST)
             if ends.is_set():
                 return
 
@@ -149,7 +152,7 @@ def test_no_change_is_lost_or_repeated_in_restarts(tmp_path: Path) -> None:
 @needs_fuse[0]
 @needs_fuse[1]
 def test_a_queue_in_a_file_loses_no_job_with_its_mount(tmp_path: Path) -> None:
-    mounted = Mounted(tmp_path / "c", size=128 << 20, detect=3, options="")
+    mounted = Mounted(tmp_path / "c", nodes=2, size=128 << 20, detect=3, options="")
     try:
         mounted.restore()
         with corral.sync.connect(mounted.layout.node(2).socket) as cluster:

@@ -5,7 +5,6 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
-from pathlib import Path
 
 import pytest
 import tooz
@@ -138,21 +137,21 @@ def test_a_node_that_fails_loses_locks_members_and_leaderships(layout: Layout) -
     stays.stop()
 
 
-def test_without_a_quorum_calls_fail_in_time(tmp_path: Path) -> None:
-    with local_cluster(tmp_path / "c", nodes=3) as layout:
-        coordinator = started(f"{url(layout, 1)}?timeout=2", b"alone")
-        coordinator.create_group(b"workers").get()
-        for node in (2, 3):
-            LocalCluster(layout, layout.load(), lambda _: None).kill(node)
+def test_without_a_quorum_calls_fail_in_time(layout: Layout) -> None:
+    """This is the last test with the cluster, because it leaves only one node."""
+    coordinator = started(f"{url(layout, 1)}?timeout=2", b"alone")
+    coordinator.create_group(b"few").get()
+    for node in (2, 3):
+        LocalCluster(layout, layout.load(), lambda _: None).kill(node)
 
-        def refused() -> bool:
-            try:
-                coordinator.get_groups().get()
-            except (OperationTimedOut, ToozConnectionError) as error:
-                return "no quorum" in str(error)
-            return False
+    def refused() -> bool:
+        try:
+            coordinator.get_groups().get()
+        except (OperationTimedOut, ToozConnectionError) as error:
+            return "no quorum" in str(error)
+        return False
 
-        until(refused)
+    until(refused)
 
 
 @pytest.mark.parametrize(
