@@ -14,16 +14,19 @@ import sys
 import time
 from pathlib import Path
 
-from corral.localcluster.demo.ha.hosts import NODES, Hosts, isolate_process, until
+from corral.localcluster.demo.ha.hosts import NODES, isolate_process, until
 from corral.localcluster.demo.ha.machine import PLACE
-from tests.integration.protected import health
+from tests.integration.protected import PacedHosts, health
+from tests.support.forms import sized
 from tests.support.guests.real import define, qemu_of
 
 FIRMWARE = Path("/usr/share/OVMF/OVMF_CODE_4M.fd")
 MORE = "/var/lib/libvirt/more"  # Each host has the second datastore here.
 HOMES = {"win": 1, "db": 2, "off": 1}
 RUNNING = ("win", "db")
-OUTAGE_SECONDS = 120
+DRAINED = sized((1, 2), NODES)
+REBOOTED = sized((1,), NODES)
+OUTAGE_SECONDS = sized(75, 120)  # A host has promised to halt its guests within 54 s.
 UEFI = f"<loader type='pflash' readonly='yes'>{FIRMWARE}</loader><nvram>{PLACE}/win/nvram</nvram>"
 WIN = f"""<tpm model='tpm-tis'><backend type='emulator' version='2.0' persistent_state='yes'/></tpm>
 <disk type='file' device='cdrom'><source file='{PLACE}/setup.iso'/><target dev='hdc'/></disk>"""
@@ -82,15 +85,16 @@ def has_its_history(hosts):
 
 
 def each_host_is_patched(hosts):
-    for node in NODES:
+    for node in DRAINED:
         hosts.corral("node", "standby", str(node))
         assert not hosts.virsh(node, "list", "--all", "--name")
         assert len({guests(hosts)[name].node for name in RUNNING}) == 2
-        hosts.machines[node].kill()
-        hosts.machines.pop(node).wait()
-        hosts.corral("node", "stop", str(node))
-        hosts.corral("node", "start", str(node))
-        hosts.boot(node)
+        if node in REBOOTED:
+            hosts.machines[node].kill()
+            hosts.machines.pop(node).wait()
+            hosts.corral("node", "stop", str(node))
+            hosts.corral("node", "start", str(node))
+            hosts.boot(node)
         hosts.corral("node", "resume", str(node))
         assert {name: each.node for name, each in guests(hosts).items()} == HOMES
     assert [each.restarts for each in guests(hosts).values()] == [()] * 3
@@ -172,7 +176,7 @@ STEPS = (prepare, each_host_is_patched, all_hosts_lose_network_and_lun, a_host_d
 
 def main(directory, *chosen):
     isolate_process()
-    hosts = Hosts(Path(directory), lambda _: None)
+    hosts = PacedHosts(Path(directory), lambda _: None)
     hosts.start()
     try:
         for step in (each for each in STEPS if each.__name__ in chosen or each is prepare or not chosen):

@@ -18,13 +18,39 @@ from pathlib import Path
 import pytest
 
 from corral.localcluster.demo.checks import Failed
-from corral.localcluster.demo.ha.hosts import ISOLATION, NODES, Hosts, isolate_process, until
+from corral.localcluster.demo.ha.hosts import ISOLATION, NODES, WAIT_SECONDS, Hosts, isolate_process, until
 from corral.localcluster.demo.ha.machine import DEADLINE, PLACE, uri_of
 from tests.integration.browser import Browser
+from tests.support.forms import LONG, sized
 from tests.support.guests.real import define, processes, qemu_of
+from tests.support.real import forked
 
 NAME = 'it\'s <b>"web" [red]'
 SERVICE = "corral.guests.main"
+LOOK_SECONDS = sized(1, 0)
+
+
+class PacedHosts(Hosts):
+    """The hosts of the demo, with commands and waits that need less processor time."""
+
+    _next_look = 0
+
+    def pace(self):
+        """Each look at the cluster makes all its processes report, so two looks keep a distance."""
+        time.sleep(max(0, self._next_look - time.monotonic()))
+        self._next_look = time.monotonic() + LOOK_SECONDS
+
+    def overview(self):
+        self.pace()
+        return super().overview()
+
+    def corral(self, *words):
+        if LONG:
+            return super().corral(*words)
+        done = forked.run("--dir", self.layout.root, *words, timeout=WAIT_SECONDS)
+        if done.returncode:
+            raise Failed(f"`corral {' '.join(words)}` has failed: {(done.stderr or done.stdout).strip()}")
+        return done.stdout.strip()
 
 
 def refused(call, *words, match):
@@ -44,6 +70,7 @@ def restarted(hosts, old):
 
 
 def health(hosts):
+    hosts.pace()
     try:
         return hosts.corral("health")
     except Failed as error:
@@ -148,32 +175,6 @@ def a_stop_does_not_wait_for_the_datastore(hosts):
     hosts.corral("guest", "start", NAME)
 
 
-def snapshots(hosts):
-    """GUEST-4"""
-    node, directory = host_of(hosts), hosts.datastore(1) / "web"
-    assert hosts.corral("guest", "snapshot", NAME) == f"{PLACE}/web/disk"
-    refused(hosts.corral, "guest", "snapshot", NAME, match="has a snapshot already")
-    hosts.kill(node)
-    assert "disk.overlay" in hosts.virsh(host_of(hosts, node), "domblklist", NAME)
-    hosts.bring_back(node)
-    hosts.virsh(host_of(hosts), "blockcommit", NAME, "vda", "--active", "--shallow")  # Its caller is gone.
-    hosts.corral("guest", "snapshot", "--merge", NAME)
-    assert os.listdir(directory) == ["disk"]
-    hosts.corral("guest", "stop", "--force", NAME)
-    hosts.corral("guest", "start", NAME)
-
-    node = host_of(hosts)
-    os.kill(processes(hosts, node, SERVICE)[0], signal.SIGSTOP)
-    hosts.virsh(node, "snapshot-create-as", NAME, "one", "--disk-only", "--no-metadata")
-    hosts.kill(node)
-    until("the refusal", lambda: any("disk.one may have newer data" in each.why for each in hosts.overview().guests))
-    assert "GUEST_DOWN" in health(hosts) or "is starting" in hosts.corral("explain", NAME)
-    hosts.corral("guest", "stop", NAME)
-    hosts.bring_back(node)
-    hosts.corral("guest", "start", NAME)
-    assert "disk.one" in hosts.virsh(host_of(hosts), "domblklist", NAME)
-
-
 def a_former_definition_is_stored_again(hosts):
     """GUEST-4"""
     node, former = host_of(hosts), hosts.directory / "former.xml"
@@ -188,31 +189,66 @@ def a_former_definition_is_stored_again(hosts):
     assert "GUEST_EDIT_KEPT" in health(hosts)
 
 
+def is_shown(hosts, words):
+    until(words, lambda: any(words in each.why + each.risk for each in hosts.overview().guests))
+
+
+def disks_of(hosts, name, not_on=None):
+    return hosts.virsh(hosts.wait_for(name, "running", not_on=not_on).node, "domblklist", name)
+
+
+def a_host_dies_after_changes_of_disks(hosts, copy):
+    """The service knows the snapshot of the guest `known`. It does not see that `near` gets an overlay beside its
+    image, that `far` gets one in another directory, and that NAME moves to `copy`."""
+    node, further = host_of(hosts), ("known", "near", "far")
+    for name in further:
+        define(hosts, node, name, name)
+        hosts.virsh(node, "start", name)
+        hosts.corral("guest", "protect", name)
+    (hosts.datastore(1) / "other").mkdir()
+    assert hosts.corral("guest", "snapshot", "known") == f"{PLACE}/known/disk"
+    refused(hosts.corral, "guest", "snapshot", "known", match="has a snapshot already")
+    hosts.virsh(node, "blockcopy", NAME, "vda", copy, "--wait", "--transient-job")
+    is_shown(hosts, copy)
+
+    os.kill(processes(hosts, node, SERVICE)[0], signal.SIGSTOP)
+    snapshot = "snapshot-create-as", "--disk-only", "--no-metadata"
+    hosts.virsh(node, *snapshot, "near", "one")
+    hosts.virsh(node, *snapshot, "far", "--diskspec", f"vda,file={PLACE}/other/overlay")
+    hosts.virsh(node, "blockjob", NAME, "vda", "--pivot")
+    hosts.kill(node)
+    assert "disk.overlay" in disks_of(hosts, "known", node)
+    images = {"near": "disk.one", "far": "other/overlay", NAME: copy}
+
+    def are_refused():
+        why = {each.name: each.why for each in hosts.overview().guests}
+        return all(image in why.get(name, "") for name, image in images.items()) and why
+
+    assert "disk.one may have newer data" in until("the refusals", are_refused)["near"]
+    assert "GUEST_DOWN" in health(hosts) or "is starting" in hosts.corral("explain", "near")
+    for name in images:
+        hosts.corral("guest", "stop", name)
+    hosts.bring_back(node)
+    for name, image in images.items():
+        hosts.corral("guest", "start", name)
+        assert image in disks_of(hosts, name)
+
+    other = hosts.wait_for("known", "running").node
+    hosts.virsh(other, "blockcommit", "known", "vda", "--active", "--shallow")  # Its caller is gone.
+    hosts.corral("guest", "snapshot", "--merge", "known")
+    assert os.listdir(hosts.datastore(1) / "known") == ["disk"]
+    hosts.corral("guest", "stop", "--force", "known")
+    hosts.corral("guest", "start", "known")
+    for name in further:
+        hosts.corral("guest", "stop", "--force", name)
+        hosts.corral("guest", "unprotect", name)
+
+
 def disks_change_while_the_service_does_not_look(hosts):
     """GUEST-4"""
-
-    def is_shown(words):
-        until(words, lambda: any(words in each.why + each.risk for each in hosts.overview().guests))
-
-    def host_dies_after(image, *command):
-        node = host_of(hosts)
-        os.kill(processes(hosts, node, SERVICE)[0], signal.SIGSTOP)
-        hosts.virsh(node, *command)
-        hosts.kill(node)
-        until("the refusal", lambda: any(image in each.why for each in hosts.overview().guests), 90)
-        hosts.corral("guest", "stop", NAME)
-        hosts.bring_back(node)
-        hosts.corral("guest", "start", NAME)
-        assert image in hosts.virsh(host_of(hosts), "domblklist", NAME)
-
-    former, overlay, copy = hosts.directory / "former.xml", f"{PLACE}/other/overlay", f"{PLACE}/web/disk-second"
+    former, copy = hosts.directory / "former.xml", f"{PLACE}/web/disk-second"
     former.write_text(hosts.virsh(host_of(hosts), "dumpxml", "--inactive", NAME))
-    (hosts.datastore(1) / "other").mkdir()
-    options = "--disk-only", "--no-metadata", "--diskspec", f"vda,file={overlay}"
-    host_dies_after("other/overlay", "snapshot-create-as", NAME, *options)
-    hosts.virsh(host_of(hosts), "blockcopy", NAME, "vda", copy, "--wait", "--transient-job")
-    is_shown(copy)
-    host_dies_after(copy, "blockjob", NAME, "vda", "--pivot")
+    a_host_dies_after_changes_of_disks(hosts, copy)
 
     node = host_of(hosts)
     os.kill(service := processes(hosts, node, SERVICE)[0], signal.SIGSTOP)
@@ -220,7 +256,7 @@ def disks_change_while_the_service_does_not_look(hosts):
     os.kill(qemu_of(hosts, node, "web"), signal.SIGKILL)
     until("the end", lambda: "shut off" in hosts.virsh(node, "domstate", NAME))
     os.kill(service, signal.SIGCONT)
-    is_shown("name different disks")
+    is_shown(hosts, "name different disks")
     hosts.corral("guest", "start", "--force", "--yes", NAME)
     assert copy in hosts.virsh(host_of(hosts), "domblklist", NAME)
 
@@ -307,7 +343,7 @@ def the_dashboard(hosts):
 
 
 STEPS = (
-    refusals, virsh_is_respected, crashes, restarts_end_no_guest, a_stop_does_not_wait_for_the_datastore, snapshots,
+    refusals, virsh_is_respected, crashes, restarts_end_no_guest, a_stop_does_not_wait_for_the_datastore,
     a_former_definition_is_stored_again, disks_change_while_the_service_does_not_look,
     a_move_and_a_crash_while_the_service_does_not_look, a_guest_that_cannot_return_fails_no_command,
     damage_and_a_full_datastore, a_power_failure_of_all_hosts, the_dashboard,
@@ -316,7 +352,7 @@ STEPS = (
 
 def main(directory, *chosen):
     isolate_process()
-    hosts = Hosts(Path(directory), lambda _: None)
+    hosts = PacedHosts(Path(directory), lambda _: None)
     hosts.start()
     define(hosts, 1, NAME, "web")
     hosts.virsh(1, "start", NAME)
