@@ -1,8 +1,8 @@
-"""The programs of a run: python -m tests.year.programs NAME TOP SOCKET HISTORY SEAT
+"""The programs of a run: python -m tests.year.programs NAME TOP SOCKET HISTORY SEAT PAUSE
 
 A program works below TOP, step by step, until the file HISTORY with the suffix `.stop` exists. It ends at its first
 error, because a failed mount may have barred it. Programs with different seats write different blocks and files, and
-read those of all seats.
+read those of all seats. PAUSE is the mean time between two steps, in seconds.
 """
 
 import errno
@@ -30,7 +30,6 @@ FILES = 3  # Each seat has so many files, attributes and clones.
 COUNTERS = ("flock", "lockf", "ofd", "script")
 PUNCH_HOLE = 3
 FINISHING_S = 1  # A planned restart lets work under the lock of a lockspace go on for at least so long.
-PAUSE_S = 0.3  # This is the longest pause between two steps.
 
 
 def content(value: str, size: int = BLOCK) -> bytes:
@@ -315,13 +314,13 @@ class Program:
                 pass
 
 
-def main(name: str, top: str, socket: str, history: str, seat: str) -> None:
+def main(name: str, top: str, socket: str, history: str, seat: str, pause_s: str) -> None:
     program = Program(Path(top), socket, Recorder(Path(history)), int(seat))
     steps = prepare(program.top) if name == "prepare" else getattr(program, name)()
     if steps is not None:
         with closing(steps):  # An error in closing the files counts too.
             for _ in itertools.takewhile(lambda _: not Path(history).with_suffix(".stop").exists(), steps):
-                time.sleep(program.rng.random() * PAUSE_S)
+                time.sleep(program.rng.uniform(0, 2 * float(pause_s)))
 
 
 if __name__ == "__main__":

@@ -1,5 +1,5 @@
 #!/bin/bash
-# script.sh TOP HISTORY SEAT: a shell script whose commands do the work, and which believes their exit statuses.
+# script.sh TOP HISTORY SEAT [PAUSE]: a shell script whose commands do the work, and which believes their exit statuses.
 # It writes the same history as programs.py, and ends in the same way.
 set -euo pipefail
 export LC_ALL=C top=$1 history=$2
@@ -38,5 +38,5 @@ while [ ! -e "${history%.*}.stop" ]; do
     step=$((step + 1))
     flock --close "$top/script.lock" bash -euo pipefail -c count
     copy
-    sleep 0.2
+    sleep "${4:-0.2}"
 done

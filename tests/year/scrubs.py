@@ -26,7 +26,7 @@ class Scrubs:
     def _repeat(self) -> None:
         for node in itertools.cycle(NODES):
             self.scrub(node)
-            if self._closed.wait(1):
+            if self._closed.wait(self._site.load.scrub_pause_s):
                 return
 
     def scrub(self, node: int) -> None:

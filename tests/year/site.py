@@ -7,6 +7,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable
 from pathlib import Path
+from typing import NamedTuple
 
 from corral.localcluster.layout import Layout, make
 from tests.year.history import LIMIT, Recorder
@@ -16,6 +17,27 @@ PROGRAMS = ("direct", "mapped", "files", "quota", "flock", "lockf", "ofd", "dlm"
 NODES = (1, 2, 3)  # These stay. A further node comes and goes.
 DETECT_S = 3
 PATIENCE_S = 180
+
+
+class Load(NamedTuple):
+    programs: tuple[tuple[str, ...], ...]  # Each of NODES has an entry, and the last one is for the further node.
+    step_pause_s: float
+    start_pause_s: float  # This is the least time between two starts of a program on a node.
+    scrub_pause_s: float
+
+
+FULL = Load((PROGRAMS,) * 4, step_pause_s=0.15, start_pause_s=0, scrub_pause_s=1)
+# Each program runs on two of the nodes that stay.
+LIGHT = Load(
+    (*(PROGRAMS[first::3] + PROGRAMS[(first + 1) % 3 :: 3] for first in range(3)), ("direct", "files", "flock")),
+    step_pause_s=0.8,
+    start_pause_s=4,
+    scrub_pause_s=5,
+)
+
+
+def seat_of(node: int) -> int:
+    return min(node, len(NODES) + 1) - 1
 
 
 class Stuck(AssertionError):
@@ -37,14 +59,13 @@ class Process:
         self.name, self.since = f"node{node}-{program}-{serial}", time.time()
         self.history = site.history / f"{self.name}.jsonl"
         self.history.touch()
-        top, seat = site.mount(node) / "year", min(node, len(NODES) + 1) - 1
+        top = site.mount(node) / "year"
         words = [sys.executable, "-m", "tests.year.programs", program, top, site.files(node) / "corrald.sock"]
         if program == "script":
             words = ["bash", ROOT / "tests/year/script.sh", top]
+        words += [self.history, str(seat_of(node)), str(site.load.step_pause_s)]
         with self.history.with_suffix(".out").open("w") as output:
-            self.child = subprocess.Popen(
-                [*words, self.history, str(seat)], cwd=ROOT, stdout=output, stderr=output, start_new_session=True
-            )
+            self.child = subprocess.Popen(words, cwd=ROOT, stdout=output, stderr=output, start_new_session=True)
 
     def is_over(self, recorder: Recorder) -> bool:
         """Records the end of the process if it has ended."""
@@ -58,7 +79,8 @@ class Process:
 
 
 class Site:
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, load: Load) -> None:
+        self.load = load
         self.directory, self.history = directory / "cluster", directory / "history"
         self.disk = self.directory / "disk.img"
         self.history.mkdir(parents=True)
@@ -141,8 +163,7 @@ class Site:
 
         def idle() -> list[str]:
             with self._mutex:
-                places = list(itertools.product(self._wanted, PROGRAMS))
-                return [f"{name} on node {node}" for node, name in places if not has_worked(node, name)]
+                return [f"{name} on node {node}" for node, name in self._places() if not has_worked(node, name)]
 
         def has_worked(node: int, name: str) -> bool:
             if (process := self._running.get((node, name))) is None:
@@ -152,10 +173,15 @@ class Site:
 
         until(idle, "go on")
 
+    def _places(self) -> list[tuple[int, str]]:
+        return [(node, program) for node in self._wanted for program in self.load.programs[seat_of(node)]]
+
     def _supervise(self) -> None:
+        due: dict[tuple[int, str], float] = {}
         while not self._closed.wait(0.5):
             with self._mutex:
-                for node, program in itertools.product(self._wanted, PROGRAMS):
-                    if (node, program) not in self._running:
-                        self._running[node, program] = Process(self, node, program, next(self._serials))
+                for place in self._places():
+                    if place not in self._running and time.monotonic() >= due.get(place, 0):
+                        self._running[place] = Process(self, *place, next(self._serials))
+                        due[place] = time.monotonic() + self.load.start_pause_s
                 self._running = {key: each for key, each in self._running.items() if not each.is_over(self.recorder)}

@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from tests.year import history, judge
 from tests.year.scrubs import Scrubs
-from tests.year.site import NODES, Site
+from tests.year.site import FULL, NODES, Load, Site
 
 GROWTH = 64 << 20
 ATTEMPTS = 5
@@ -126,11 +126,13 @@ def play_round(troubles: Troubles, pair: tuple[str, str], rng: random.Random) ->
     return happened
 
 
-def run(directory: Path, seed: int, is_over: Callable[[int], bool], say: Callable[[str], None] = print) -> Outcome:
+def run(
+    directory: Path, seed: int, is_over: Callable[[int], bool], say: Callable[[str], None] = print, load: Load = FULL
+) -> Outcome:
     """Plays rounds until `is_over` is true for their number. Then all nodes crash, and each reads everything back.
     Raises AssertionError if the cluster does not go on, or if fsck finds a fault."""
     rng, happened = random.Random(seed), Counter()
-    with closing(Site(directory)) as site:
+    with closing(Site(directory, load)) as site:
         troubles = Troubles(site)
         site.open()
         site.start(NODES)
