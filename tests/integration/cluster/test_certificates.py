@@ -17,13 +17,14 @@ from corral.real.pki.certificate import load_certificate
 from corral.real.world import RealWorld
 from tests.integration.commands import CORRAL, command, local  # noqa: F401
 from tests.integration.pages import run_page
+from tests.support.forms import sized
 from tests.support.real import netns
 from tests.support.real.stories import Mounted, can_mount, give_up, until
 from tests.support.real.worlds import Recorder
 
 pytestmark = pytest.mark.slow
 
-REST_SECONDS = 0.5  # Six applications keep the mounts in use, and leave the processors to the commands.
+REST_SECONDS = sized(2, 0.5)  # Six applications keep the mounts in use, and leave the processors to the commands.
 
 # A rotation that is killed when it has printed that text.
 KILLED = """
@@ -185,21 +186,22 @@ def test_a_token_admits_one_node_in_time(mounted):
     assert len(shown(mounted)["authorities"]) == 1
 
 
-@pytest.mark.parametrize("local", [["--nodes=3", "--detect=2"]], indirect=True)
-def test_a_removed_node_cannot_join_with_its_certificate_and_state(local, tmp_path):  # noqa: F811
-    command("node", "stop", "3", local.dir)
-    shutil.copy(local.layout.config, tmp_path)
-    shutil.copytree(local.layout.pki, tmp_path / "pki")
-    shutil.copytree(local.layout.node(3).state, tmp_path / "state")
-    command("node", "remove", "3", local.dir)
-    epoch, log = local.wait(1, [1, 2])["epoch"], tmp_path / "log"
+def test_a_removed_node_cannot_join_with_its_certificate_and_state(mounted, tmp_path):
+    layout = mounted.layout
+    others = [node for node in layout.load().node_ids if node != 3]
+    command("node", "stop", "3", f"--dir={layout.root}")
+    shutil.copy(layout.config, tmp_path)
+    shutil.copytree(layout.pki, tmp_path / "pki")
+    shutil.copytree(layout.node(3).state, tmp_path / "state")
+    command("node", "remove", "3", f"--dir={layout.root}")
+    epoch, log = mounted.wait(1, others)["epoch"], tmp_path / "log"
     argv = ["-m", "corral.corrald", "--config", tmp_path / "cluster.toml", "--node=3", "--state", tmp_path / "state"]
     with log.open("w") as file, subprocess.Popen([sys.executable, *argv, "--no-lock-service"], stderr=file) as removed:
         try:
             until(lambda: "removed" in log.read_text(), "the refusal", 30)
         finally:
             removed.kill()
-    assert local.wait(1, [1, 2])["epoch"] == epoch
+    assert mounted.wait(1, others)["epoch"] == epoch
 
 
 # A machine with its own directories and processes, which shares the network with the local cluster.

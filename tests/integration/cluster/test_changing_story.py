@@ -1,6 +1,8 @@
 """The ordinary jobs of a first year on one cluster, with a network namespace for each node. All the time, an
 application on each node writes to the filesystem and increments counters under locks."""
 
+import subprocess
+import sys
 import time
 from contextlib import ExitStack
 
@@ -13,11 +15,13 @@ from corral.deploy.commands.nodes import Nodes
 from corral.deploy.nodelist import Wanted
 from corral.ipc.answers import FENCING, MEMBERSHIP
 from corral.localcluster.cluster import LocalCluster
+from corral.localcluster.demo import applications, worker
 from corral.localcluster.demo.load import Load, now
 from corral.localcluster.demo.reach import Mounted
 from corral.localcluster.layout import Layout, make
 from corral.localcluster.site import LocalNewcomer, LocalSite
 from tests.integration.commands import command
+from tests.support.forms import sized
 from tests.support.real import netns
 
 pytestmark = [
@@ -29,9 +33,22 @@ pytestmark = [
 
 DETECT = 3
 PATIENCE = 30  # seconds; an idle machine stays below 2
+WORKER = f"""
+import asyncio, sys
+from corral.localcluster.demo import worker
+worker.REST_SECONDS = {sized(1, worker.REST_SECONDS)}
+sys.exit(asyncio.run(worker.main(sys.argv[1:])))
+"""
 
 
-def test_a_cluster_changes_under_load_and_loses_nothing(tmp_path):
+def start_paced(reach, *job):
+    """Starts an application of the demo that leaves the processors to other tests between its turns."""
+    argv = [sys.executable, "-c", WORKER, *reach, *job]
+    return subprocess.Popen(argv, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, start_new_session=True)
+
+
+def test_a_cluster_changes_under_load_and_loses_nothing(tmp_path, monkeypatch):
+    monkeypatch.setattr(applications, "start", start_paced)
     with ExitStack() as stack:
         network = netns.Network(5)
         stack.callback(network.close)

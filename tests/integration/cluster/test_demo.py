@@ -11,10 +11,15 @@ import pytest
 
 from tests.integration.fuse_support import needs_fuse
 from tests.integration.interrupted import interrupt
+from tests.support.forms import sized
 
 pytestmark = pytest.mark.slow
 
 MOMENTS = [("[1/6]", 0.5), ("[3/6]", 3.0)]  # while daemons start; while files are written
+INTERRUPTIONS = [
+    *(pytest.param(["--no-fuse"], step, at, id=f"library-{step}") for step, at in sized(MOMENTS[:1], MOMENTS)),
+    *(pytest.param([], step, at, id=f"fuse-{step}", marks=needs_fuse) for step, at in sized(MOMENTS[1:], MOMENTS)),
+]
 
 
 def test_without_fuse_the_same_is_done_through_the_library() -> None:
@@ -39,8 +44,7 @@ def test_without_fuse_the_same_is_done_through_the_library() -> None:
     assert [line[:5] for line in done.stderr.splitlines() if line.startswith("[")] == [f"[{n}/6]" for n in range(1, 7)]
 
 
-@pytest.mark.parametrize(("step", "at"), MOMENTS)
-@pytest.mark.parametrize("options", [["--no-fuse"], pytest.param([], marks=needs_fuse)], ids=["library", "fuse"])
+@pytest.mark.parametrize(("options", "step", "at"), INTERRUPTIONS)
 def test_sigint_leaves_nothing(options: list[str], step: str, at: float) -> None:
     ended = interrupt(options, at, again=0.1, once_said=step)
     assert not ended.left
