@@ -18,6 +18,7 @@ from corral.fuse import protocol as p
 from corral.fuse.direct.pump import compiled_threads
 from tests.integration.fuse_support import needs_fuse
 from tests.integration.puppets import Staying
+from tests.support.forms import sized
 from tests.support.real.directio import MIB, PAGE, Guest, opened, read_direct, write_direct
 from tests.support.real.slowlun import slow_lun
 from tests.support.real.stories import until
@@ -36,7 +37,7 @@ SEIZE, INTERRUPT, DETACH, ANY_THREAD = 0x4206, 0x4207, 17, 0x40000000  # These a
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    found = Staying(tmp_path_factory.mktemp("threads") / "c", detect=10)
+    found = Staying(tmp_path_factory.mktemp("threads") / "c", nodes=2, detect=10)
     try:
         found.restore()
         yield found
@@ -104,10 +105,11 @@ def test_a_guest_and_other_programs_lose_nothing_in_restarts(cluster, image):
         while guest.is_alive():
             image.with_suffix(".note").write_bytes(b"note")
             image.with_suffix(".note").unlink()
+            time.sleep(sized(0.01, 0))
 
     with ThreadPoolExecutor() as pool, Guest(image, SIZE) as guest:
         creating = pool.submit(create)
-        for _ in range(2):
+        for _ in range(sized(1, 2)):
             cluster.restart(1)
             guest.goes_on(2000)
             assert count_threads(cluster)
