@@ -11,11 +11,13 @@ import corral_build
 import pytest
 
 from tests.support import builds
+from tests.support.forms import LONG, sized
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]  # A test may have to compile the wheel.
 
 ROOT = Path(__file__).parents[2]
 SECONDS = 900
+LAZY = sized({"PIP_COMPILE": "0"}, {})  # Only the modules that a test imports get bytecode.
 
 
 def run(*command: object, cwd: Path, **variables: str) -> str:
@@ -31,16 +33,35 @@ def run(*command: object, cwd: Path, **variables: str) -> str:
 
 def install(directory: Path, source: object, **variables: str) -> Path:
     """The directory of commands in a new environment that has `source` and what that requires."""
-    venv.create(directory / "environment", with_pip=True)
+    venv.create(directory / "environment", symlinks=True, with_pip=LONG)
     commands = directory / "environment" / "bin"
-    run(commands / "pip", "install", "--quiet", source, cwd=directory, **variables)
+    pip = sized([sys.executable, "-m", "pip", "--python", commands / "python"], [commands / "pip"])
+    run(*pip, "install", "--quiet", source, cwd=directory, **variables)
     return commands
 
 
-def check(commands: Path, directory: Path, *, compiled: bool) -> None:
+def check(commands: Path, directory: Path, *, compiled: bool, demo: bool = LONG) -> None:
     found = run(commands / "python", "-c", "import corral; print(corral.compiled(), corral.__file__)", cwd=directory)
     assert found.startswith(f"{compiled} {commands.parent}/lib/")
-    run(commands / "corral", "demo", "--quick", cwd=directory)
+    if demo:
+        run(commands / "corral", "demo", "--quick", cwd=directory)
+    else:
+        check_a_node(commands / "corral", directory)
+
+
+def check_a_node(corral: Path, directory: Path) -> None:
+    run(corral, "up", "--nodes", "1", "--dir", directory / "cluster", cwd=directory)
+    run(corral, "down", "--dir", directory / "cluster", cwd=directory)
+
+
+def check_the_commit(directory: Path, source: object, **variables: str) -> None:
+    """An installation in pure Python has each file of the commit, and runs."""
+    commands = install(directory, source, CORRAL_PURE="1", **LAZY, **variables)
+    (packages,) = commands.parent.glob("lib/*/site-packages")
+    names = run("git", "ls-tree", "-r", "--name-only", "HEAD:src", cwd=ROOT).splitlines()
+    assert "corral/__init__.py" in names
+    assert [name for name in names if not (packages / name).exists()] == []
+    check(commands, directory, compiled=False)
 
 
 def commit() -> str:
@@ -49,13 +70,13 @@ def commit() -> str:
 
 @pytest.mark.xdist_group("pure")
 def test_from_a_git_url(tmp_path: Path) -> None:
-    check(install(tmp_path, commit(), CORRAL_PURE="1", PIP_NO_CACHE_DIR="1"), tmp_path, compiled=False)
+    check_the_commit(tmp_path, commit(), PIP_NO_CACHE_DIR="1")
 
 
 @pytest.mark.xdist_group("compiled")
 def test_from_a_wheel(tmp_path: Path) -> None:
     compiled = corral_build.may_compile()
-    check(install(tmp_path, builds.wheel()), tmp_path, compiled=compiled)
+    check(install(tmp_path, builds.wheel()), tmp_path, compiled=compiled, demo=True)
     if not compiled:
         pytest.skip("installed in pure Python; the engines were not compiled, because a C compiler is missing")
 
@@ -69,9 +90,9 @@ def clone(tmp_path: Path) -> Path:
 
 @pytest.mark.xdist_group("pure")
 def test_from_a_source_archive_in_pure_python(tmp_path: Path, clone: Path) -> None:
-    run(sys.executable, "-m", "build", "--sdist", "--outdir", tmp_path, clone, cwd=tmp_path)
+    run(sys.executable, "-m", "build", "--sdist", "--outdir", tmp_path, clone, cwd=tmp_path, **LAZY)
     (archive,) = tmp_path.glob("corral-*.tar.gz")
-    check(install(tmp_path, archive, CORRAL_PURE="1"), tmp_path, compiled=False)
+    check_the_commit(tmp_path, archive)
 
 
 @pytest.mark.xdist_group("pure")
@@ -79,7 +100,7 @@ def test_a_wheel_contains_no_module_of_an_earlier_build(tmp_path: Path, clone: P
     earlier = clone / "build" / "lib" / "corral" / "earlier.py"
     earlier.parent.mkdir(parents=True)
     earlier.touch()
-    run(sys.executable, "-m", "pip", "wheel", "--quiet", "--no-deps", clone, cwd=tmp_path, CORRAL_PURE="1")
+    run(sys.executable, "-m", "pip", "wheel", "--quiet", "--no-deps", clone, cwd=tmp_path, CORRAL_PURE="1", **LAZY)
     (wheel,) = tmp_path.glob("corral-*.whl")
     names = ZipFile(wheel).namelist()
     assert "corral/__init__.py" in names
@@ -93,7 +114,6 @@ def test_as_a_program_with_an_environment_of_its_own(tmp_path: Path, tool: str, 
         variable: str(tmp_path / variable)
         for variable in ("PIPX_HOME", "PIPX_BIN_DIR", "UV_TOOL_DIR", "UV_TOOL_BIN_DIR", "UV_CACHE_DIR")
     }
-    run(install(tmp_path, tool) / tool, *command, builds.wheel(pure=True), cwd=tmp_path, **places)
+    run(install(tmp_path, tool, **LAZY) / tool, *command, builds.wheel(pure=True), cwd=tmp_path, **places, **LAZY)
     (corral,) = (place / "corral" for place in tmp_path.glob("*_BIN_DIR"))
-    run(corral, "up", "--nodes", "1", "--dir", tmp_path / "cluster", cwd=tmp_path)
-    run(corral, "down", "--dir", tmp_path / "cluster", cwd=tmp_path)
+    check_a_node(corral, tmp_path)

@@ -8,6 +8,7 @@ import pytest
 
 from tests.support import builds
 from tests.support.emptydebian import SECONDS, Machine, empty, run
+from tests.support.forms import LONG
 
 __all__ = ["empty"]  # a fixture
 
@@ -43,7 +44,9 @@ def test_it_needs_only_its_python_and_the_base_system(empty: Machine, package: P
 def test_it_is_installed_used_upgraded_and_removed(empty: Machine, package: Path) -> None:
     rpm(empty, "--install", "--nodeps", package)
     empty.run("rm /usr/bin/python3")  # The default Python of the system does not matter.
-    assert "every check passed" in empty.run("corral demo --quick --no-fuse")
+    if LONG:
+        assert "every check passed" in empty.run("corral demo --quick --no-fuse")
+    empty.run("corral up --nodes 1 --dir cluster; corral down --dir cluster")
     assert empty.run("systemctl is-enabled corrald corral-scrub.timer || true") == "disabled\nenabled\n"
     empty.run("corral init home --node alpha=192.0.2.1; tar -C / -xzkf home/alpha.tar.gz")
     units = "corrald.service corral-web.service corral-metrics.service corral-notify.service corral-guests@data.service"
