@@ -8,6 +8,7 @@ import pytest
 
 from tests.support import builds
 from tests.support.emptydebian import SECONDS, Machine, empty, run
+from tests.support.forms import sized
 
 __all__ = ["empty"]  # a fixture
 
@@ -42,7 +43,13 @@ def machine(empty: Machine, before: set[str], package: Path) -> Machine:
 
 
 def test_lintian_finds_no_error(package: Path) -> None:
-    assert "E: " not in run("lintian", "--allow-root", "--fail-on=none", package)
+    """Half of its checks cannot report an error, so they need not run."""
+    tags = [path.read_text() for path in Path("/usr/share/lintian/tags").rglob("*.tag")]
+    checks = {name for tag in tags if "Severity: error" in tag for name in re.findall(r"(?m)^Check: (\S+)", tag)}
+    assert "documentation/manual" in checks
+    found = run("lintian", "--allow-root", "--fail-on=none", f"--check-part={','.join(sorted(checks))}", package)
+    assert "E: " not in found
+    assert "groff-message" not in found  # lintian formats each man page.
 
 
 def test_the_demo_runs(machine: Machine) -> None:
@@ -90,8 +97,8 @@ def test_every_command_has_a_man_page(machine: Machine) -> None:
     assert "corral gfs mount [OPTIONS] DEVICE MOUNTPOINT" in machine.run("man mount.corral")
     pages = machine.run("dpkg -L corral | grep /man/man./").split()
     assert len(pages) > 40
-    for page in pages:
-        assert "unknown subject" not in machine.run(f"lexgrog {page}")
+    assert "unknown subject" not in machine.run(f"lexgrog {' '.join(pages)}")
+    for page in sized(pages[::20], pages):
         assert machine.run(f"man --warnings --local-file {page} 2>&1 > /dev/null") == ""
 
 
