@@ -1,6 +1,6 @@
 """Runs in the guest: the stories of test_libdlm.py.
 
-python -m tests.oracle.stories NAME
+python -m tests.oracle.stories NAME[,NAME...]
 """
 
 import asyncio
@@ -15,11 +15,14 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
 
+from click.testing import CliRunner
+
 from corral.api.dlm import CR, EX, NOQUEUE, PR, Request
 from corral.api.lockproto import Mounting
 from corral.base.ids import MemberId
 from corral.base.time import FOREVER
 from corral.base.view import Round, Slotted
+from corral.cli.main import main
 from corral.config.providers import NoSettings
 from corral.gfs.locking.glock import JOURNAL, lock_name
 from corral.libdlm.library import CLUSTER, LibraryDevice
@@ -200,6 +203,12 @@ def corral(*arguments: object, fails: bool = False) -> str:
     return done.stdout
 
 
+def gfs(*arguments: object) -> None:
+    """Runs a command in this process, because the start of another one takes seconds in a guest."""
+    done = CliRunner().invoke(main, ["gfs", *map(str, arguments)], catch_exceptions=False)
+    assert done.exit_code == 0, done.output
+
+
 def until(fulfilled: Callable[[], bool], promise: str) -> None:
     asyncio.run(eventually(fulfilled, promise, SECONDS))
 
@@ -223,19 +232,19 @@ def grow_clone_and_limit(layout: Layout) -> None:
     one, two = layout.node(1).mount, layout.node(2).mount
     before = os.statvfs(two).f_blocks
     os.truncate(layout.disk, 512 << 20)
-    corral("gfs", "grow", one)
+    gfs("grow", one)
     until(lambda: os.statvfs(two).f_blocks > before, "the other mount sees the new space")
 
     image = os.urandom(2 << 20)
     (one / "image").write_bytes(image)
-    corral("gfs", "clone", one / "image", one / "clone")
+    gfs("clone", one / "image", one / "clone")
     with (two / "clone").open("r+b") as clone:
         clone.write(b"own")
     assert ((two / "image").read_bytes(), (one / "clone").read_bytes()) == (image, b"own" + image[3:])
 
     (one / "limited").mkdir()
-    corral("gfs", "quota", "on", one)
-    corral("gfs", "quota", "set", "--directory", "--size", "1M", one / "limited")
+    gfs("quota", "on", one)
+    gfs("quota", "set", "--directory", "--size", "1M", one / "limited")
     assert error_of(lambda: (two / "limited/large").write_bytes(image)) in (errno.EDQUOT, errno.ENOSPC)
 
 
@@ -314,5 +323,8 @@ def demo() -> None:
     assert lockspaces(), "the kernel keeps the lockspace of a killed mount"
 
 
+STORIES = {story.__name__: story for story in (suite, waiters, machines, mounts, stopped, demo)}
+
 if __name__ == "__main__":
-    {story.__name__: story for story in (suite, waiters, machines, mounts, stopped, demo)}[sys.argv[1]]()
+    for name in sys.argv[1].split(","):
+        STORIES[name]()

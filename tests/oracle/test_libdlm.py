@@ -1,4 +1,4 @@
-"""`lock_libdlm` over Linux's own DLM. Each test boots user-mode Linux for one story of stories.py."""
+"""`lock_libdlm` over Linux's own DLM. Each test boots user-mode Linux for stories of stories.py."""
 
 import compileall
 import subprocess
@@ -33,7 +33,6 @@ def play(directory: Path, story: str, count: int = 1) -> str:
     """Returns the output of the story on the first guest."""
     if reason := missing():
         pytest.skip(reason)
-    require_guests(directory)
     compileall.compile_dir(ROOT / "src", quiet=2)  # The guest cannot write there, and would compile in each process.
     with StoryGuests(directory, story, count) as guests, suppress(subprocess.TimeoutExpired):
         guests.processes[0].wait(SECONDS)
@@ -42,6 +41,8 @@ def play(directory: Path, story: str, count: int = 1) -> str:
     logs = {log.name: log.read_text(errors="replace") for log in sorted(directory.glob("*.log"))}
     ends = "\n".join(f"--- {name}\n{text[-6000 if 'story' in name else -600 :]}" for name, text in logs.items())
     outcome = directory / "outcome.1"
+    if not outcome.exists():
+        require_guests(directory)
     assert "Call Trace" not in logs["console.1.log"], logs["console.1.log"][-6000:]
     assert outcome.exists(), ends
     assert outcome.read_text() == "done\n", ends
@@ -49,12 +50,8 @@ def play(directory: Path, story: str, count: int = 1) -> str:
     return logs["story.1.log"]
 
 
-def test_it_passes_the_suite_of_lock_managers(tmp_path: Path) -> None:
-    assert "passed: the_locks_of_a_dead_client_are_released" in play(tmp_path, "suite")
-
-
-def test_mounts_that_are_killed_while_they_wait_do_not_harm_the_kernel(tmp_path: Path) -> None:
-    play(tmp_path, "waiters")
+def test_it_passes_the_suite_of_lock_managers_and_killed_waiters_do_not_harm_the_kernel(tmp_path: Path) -> None:
+    assert "passed: the_locks_of_a_dead_client_are_released" in play(tmp_path, "suite,waiters")
 
 
 def test_the_loss_of_a_machine_grants_nothing_before_the_round(tmp_path: Path) -> None:

@@ -72,7 +72,8 @@ def run_program(missing: str, directory: Path, *arguments: str) -> str:
     """Runs Python, and returns what it printed. `missing`: the packages that the program lacks, if any."""
     if missing:
         pytest.skip(missing)
-    require_guests(directory)
     status, printed = _run([sys.executable, *arguments], directory, SECONDS, PYTHONPATH=str(ROOT))
+    if status:
+        require_guests(directory)
     assert status == 0, printed
     return printed
