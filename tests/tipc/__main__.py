@@ -10,6 +10,7 @@ import sysconfig
 import tempfile
 from pathlib import Path
 
+from corral.mount import images
 from tests.support.real.usermode import KERNEL, kernel
 
 MODULES = Path("/usr/lib/uml/modules")
@@ -33,6 +34,7 @@ def command(shared: Path, parts: list[str]) -> list[str]:
         *(*kernel(1), "mem=1280M", "quiet", "noreboot", "root=/dev/root", "rootfstype=hostfs", "rootflags=/", "ro"),
         *(f"init={HERE / 'guest.sh'}", "con=null", "con0=null,fd:1", f"uml_dir={shared}", "umid=tipc"),
         *(f"SHARED={shared}", f"PYTHON={Path(sys.executable).resolve()}", f"SOURCE={source}"),
+        f"ubda={shared / 'disk'}",
         f"PARTS={','.join(parts)}",
     ]
 
@@ -48,6 +50,7 @@ def main() -> int:
     compileall.compile_dir(ROOT / "src", quiet=2)  # Otherwise each process of the guest would compile it.
     with tempfile.TemporaryDirectory(prefix="corral-tipc-") as name:
         shared = Path(name)
+        images.mkfs(shared / "disk", 256 << 20, cluster="local", name="home", journals=2, tell=print)
         with (shared / "console").open("wb") as console:
             subprocess.run(
                 ["timeout", str(SECONDS), *command(shared, parts)],
