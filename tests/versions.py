@@ -1,7 +1,8 @@
 """The tests with the lowest and the newest versions of the libraries: python -m tests.versions [arguments of pytest]
 
 The lowest versions that pyproject.toml accepts run on the oldest Python that it accepts, the newest ones on the newest
-Python of this machine. The second run is skipped if that is the Python of the other tests.
+Python of this machine. The second run is skipped if that is the Python of the other tests. In continuous integration,
+the short form repeats only USERS in the second run, and installs no TOOLS.
 """
 
 import os
@@ -14,11 +15,22 @@ from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
 
 from tests.support import builds
+from tests.support.forms import LONG
 
 ROOT = Path(__file__).parents[1]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 OLDEST = (3, int(PROJECT["requires-python"].removeprefix(">=3.")))
 TESTS = ("tests/unit", "tests/oracle/test_oracle.py", "tests/scenario")
+SHORT = os.environ.get("CI") == "true" and not LONG
+TOOLS = ("ruff", "mypy", "import-linter", "coverage", "build", "pyzmq")
+# Together these tests use each library.
+USERS = (
+    *(f"tests/unit/cli/test_{name}.py" for name in ("commands", "help", "output", "status")),
+    *(f"tests/unit/comm/test_{name}.py" for name in ("format", "seal")),
+    *(f"tests/unit/monitor/test_{name}.py" for name in ("metrics", "top", "web")),
+    *(f"tests/unit/node/test_{name}.py" for name in ("config", "configtext")),
+    *(f"tests/unit/real/test_{name}.py" for name in ("pki", "store", "stream", "trust", "world")),
+)
 
 
 def pythons() -> dict[tuple[int, int], Path]:
@@ -48,15 +60,18 @@ def environment(python: Path, versions: list[str], directory: Path) -> Path:
     """Returns the Python of a new environment with these versions, and the newest of all other packages."""
     subprocess.run([python, "-m", "venv", directory], check=True)
     new = directory / "bin/python"
-    corral = f"{builds.wheel(pure=True)}[dev]"
-    subprocess.run([new, "-m", "pip", "install", "--quiet", "--no-compile", corral, *versions], check=True)
+    wheel, dev = builds.wheel(pure=True), PROJECT["optional-dependencies"]["dev"]
+    needed = [each.replace("corral[", f"{wheel}[") for each in dev if not (SHORT and each.startswith(TOOLS))]
+    subprocess.run([new, "-m", "pip", "install", "--quiet", "--no-compile", *needed, *versions], check=True)
     return new
 
 
 def main() -> None:
     found = pythons()
     newest = max(found, default=OLDEST)
-    pytest = ["-m", "pytest", "-n", "2", "--durations", "10", "-p", "no:cacheprovider", *(sys.argv[1:] or TESTS)]
+    pytest = ["-m", "pytest", "-n", "2", "--durations", "10", "-p", "no:cacheprovider"]
+    chosen = sys.argv[1:] or TESTS
+    repeated = ("-m", "not slow", *USERS) if SHORT else chosen
     with tempfile.TemporaryDirectory(prefix="corral-versions-") as directory, ThreadPoolExecutor() as pool:
         made = {}  # pip uses one processor, so both environments are made at the same time
         for version, versions, name in ((OLDEST, lowest(), "lowest"), (newest, [], "newest")):
@@ -69,9 +84,9 @@ def main() -> None:
                 made[run] = pool.submit(environment, found[version], versions, Path(directory, name))
         wait(made.values())
         statuses = []
-        for run, python in made.items():
+        for (run, python), tests in zip(made.items(), (chosen, repeated), strict=False):
             print(run, flush=True)
-            statuses.append(subprocess.run([python.result(), *pytest], cwd=ROOT).returncode)
+            statuses.append(subprocess.run([python.result(), *pytest, *tests], cwd=ROOT).returncode)
     raise SystemExit(any(statuses))
 
 
