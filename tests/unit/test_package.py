@@ -21,12 +21,12 @@ PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 
 
 def run(nodes: Iterable[ast.AST]) -> Iterator[ast.AST]:
-    """These nodes and all below them, without what only type checkers see."""
+    """These nodes and all below them, without the parts of expressions and what only type checkers see."""
     for node in nodes:
         yield node
         if isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING":
             yield from run(node.orelse)
-        else:
+        elif not isinstance(node, ast.expr):
             yield from run(ast.iter_child_nodes(node))
 
 

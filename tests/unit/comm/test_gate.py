@@ -8,6 +8,7 @@ from hypothesis import strategies as st
 
 from corral.base.ids import MemberId
 from corral.comm.gate import DELIVER, HELD, OLD, OVERFLOW, RoundGate
+from tests.support.forms import sized
 from tests.support.plants.beside import caught_by
 
 A = MemberId(1, 1, 0)
@@ -68,7 +69,7 @@ def test_what_a_broken_session_had_sent_is_forgotten() -> None:
     assert gate.advance(1) == []
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=sized(100, 300), deadline=None)
 @given(st.lists(st.tuples(st.sampled_from("abA"), st.integers(0, 6), st.integers(1, 3)), max_size=40))
 def test_against_a_list_that_keeps_everything(script: list[tuple[str, int, int]]) -> None:
     """The dumb second implementation: all that was received, filtered when a round starts."""

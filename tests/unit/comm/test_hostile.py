@@ -16,6 +16,7 @@ from corral.comm.actions import LOGGED_MAX, Limits, Rejected
 from corral.comm.seal import parse as parse_datagram
 from corral.wire.frame import CLOSE, DATA, HELLO, REFUSE, WELCOME, pack_header, parse
 from tests.support.engines.comm_rig import DETECT, Host, Rig, hello, kinds
+from tests.support.forms import sized
 
 CALLER = MemberId(1, 5, 0)
 
@@ -294,7 +295,7 @@ def test_an_unanswered_hello_is_given_up(rig: Rig) -> None:
 mutation = st.tuples(st.integers(0, 400), st.integers(0, 255))
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=sized(100, 300), deadline=None)
 @given(st.binary(max_size=300))
 def test_no_bytes_make_a_decoder_raise_anything_but_peer_error(data: bytes) -> None:
     for decode in (
@@ -308,7 +309,7 @@ def test_no_bytes_make_a_decoder_raise_anything_but_peer_error(data: bytes) -> N
             decode(data)
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=sized(100, 300), deadline=None)
 @given(
     st.sampled_from([hello(CALLER, MemberId(2, 0, 0)), welcome(), wire.control(CLOSE, 1, 0, wire.Close(1, "x"))]),
     st.lists(mutation, min_size=1, max_size=4),

@@ -8,6 +8,7 @@ import asyncio
 from types import NoneType
 
 import pytest
+from tests.support.forms import sized
 from tests.unit.dlm.spaces import WAY, Rig, simulated
 
 from corral.api.dlm import CR, CW, EX, NL, PR, PW
@@ -97,7 +98,7 @@ def test_a_script_cancelled_at_every_moment_leaks_nothing(kind, by):
             for number in range(moments):
                 await story(world, name, kind, by, ("moment", number))
                 cancelled += 1
-            for tenth in range(10 * took // WAY):
+            for tenth in range(0, 10 * took // WAY, sized(2, 1)):
                 await story(world, name, kind, by, ("time", tenth * WAY // 10))
                 cancelled += 1
         assert cancelled > 50

@@ -15,6 +15,7 @@ from corral.base.world import Buffer
 from corral.files import streams
 from corral.files.modes import flags_of, form
 from corral.files.streams import finished, stream, write_lines
+from tests.support.forms import sized
 
 CHARACTERS = st.text(st.sampled_from("ab\n\r\n\ré€😀\n"), max_size=12)
 STEPS = st.one_of(
@@ -119,7 +120,7 @@ def test_text_with_random_calls(
 ) -> None:
     monkeypatch.setattr(streams, "AHEAD", ahead)
 
-    @settings(max_examples=60, deadline=None)
+    @settings(max_examples=sized(12, 60), deadline=None)
     @given(CHARACTERS, st.lists(STEPS, max_size=12))
     def story(content: str, steps: list[Any]) -> None:
         named = {"encoding": encoding, "newline": newline}

@@ -12,6 +12,7 @@ import pytest
 from corral.fuse import protocol as p
 from corral.fuse.direct.transfers import PAGE, Transfers
 from corral.fuse.restart.ledger import STAMP
+from tests.support.forms import sized
 
 SLOTS, ROOM = 4, 3 * PAGE
 
@@ -55,7 +56,7 @@ def random_request(rng):
 def test_both_forms_read_and_answer_every_request_alike(calls_in_c):
     rng, opcodes = Random(1), set()
     with connected(Transfers) as reference, connected(calls_in_c) as compiled:
-        for _ in range(5000):
+        for _ in range(sized(1500, 5000)):
             request, index, error = random_request(rng), rng.randrange(SLOTS), rng.choice((0, 0, 5))
             outcomes = []
             for calls, kernel, _ in (reference, compiled):

@@ -15,6 +15,7 @@ from corral.config.tomlscan import statements
 from corral.deploy.adapters import probe
 from corral.dlm.replay import Malformed, runs
 from corral.real.pki.certificate import load_certificate
+from tests.support.forms import sized
 
 UUID = "11111111-2222-3333-4444-555555555555"
 HEAD = f'cluster = {{name = "home", uuid = "{UUID}"}}\nnode = [{{id = 1, address = "h:1"}}]\n'
@@ -79,7 +80,7 @@ def test_a_large_cluster_in_the_deepest_form_is_accepted():
 PIECES = st.lists(st.sampled_from(['"', "'", '""', "\\\\", '\\"', "\\\n", "\n", "#", "[", "]", ".", " "]), max_size=5)
 
 
-@settings(max_examples=150, deadline=None, derandomize=True)
+@settings(max_examples=sized(60, 150), deadline=None, derandomize=True)
 @given(st.sampled_from(['"', "'", '"""', "'''"]), PIECES, st.sampled_from(["", " # \"'["]))
 def test_strings_end_where_the_parser_ends_them(quote, pieces, comment):
     first = f"a = [{quote}{''.join(pieces)}{quote}]{comment}"

@@ -11,9 +11,10 @@ from corral.real.net import address
 from corral.real.pki.identity import names_of, parse_node_uri
 from corral.real.proc.participants import parse_lines
 from corral.real.store import FRAME, HEADER_SIZE, MAGIC, pack_frame, parse
+from tests.support.forms import sized
 
 HEADER = MAGIC + bytes(HEADER_SIZE - len(MAGIC))
-quick = settings(max_examples=200, deadline=None, derandomize=True, database=None)
+quick = settings(max_examples=sized(80, 200), deadline=None, derandomize=True, database=None)
 
 
 @quick

@@ -11,6 +11,7 @@ from corral.base.time import SECOND
 from corral.base.world import World
 from corral.dlm.events import Stop
 from corral.locks.space import LockSpace
+from tests.support.forms import sized
 from tests.unit.dlm.spaces import WAY, Rig, simulated
 
 Use = Callable[[], Awaitable[Callable[[], Awaitable[None]]]]
@@ -132,7 +133,7 @@ def test_a_call_ends_within_its_timeout_at_whatever_step_the_lockspace_is_suspen
 ) -> None:
     async def body(world: World) -> None:
         late = 0
-        for step in range(200):
+        for step in range(0, 200, sized(5, 1) if recipe is barrier else 1):
             rig = Rig(world, 2)
             await rig.recover()
             other = await recipe(rig.space(2))

@@ -15,19 +15,20 @@ from tests.simulator.harness import (
     run_elsewhere,
 )
 from tests.simulator.simulation import Simulation
+from tests.support.forms import sized
 from tests.unit.simulator import story
 
 HERE = story.__name__
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", range(sized(2, 6)))
 def test_a_seed_takes_the_same_course_twice(seed: int) -> None:
     outcome = replay(seed, story.body, knobs=nasty(seed))
     assert outcome.events > 500
 
 
 def test_different_seeds_take_different_courses() -> None:
-    assert len({run(seed, story.body).digest for seed in range(4)}) == 4
+    assert len({run(seed, story.body).digest for seed in range(sized(2, 4))}) == sized(2, 4)
 
 
 def test_a_seed_takes_the_same_course_in_processes_with_other_hash_seeds() -> None:

@@ -16,6 +16,7 @@ from corral.gfs.journal import replay
 from corral.gfs.journal.replay import JournalDamaged
 from corral.gfs.ops.names import Names
 from corral.gfs.volume import VolumeOptions
+from tests.support.forms import sized
 from tests.support.gfs import forged
 from tests.support.gfs.forged import SUPERUSER, leaf_names
 from tests.support.gfs.mounted import ME, Mounted, fails
@@ -435,7 +436,9 @@ def test_the_forged_filesystem_has_every_kind_of_block() -> None:
     assert {kind for kind, _ in forged.images().blocks} == set(forged.PARTS)
 
 
-@pytest.mark.parametrize("seeds", [range(4), pytest.param(range(4, 100), marks=pytest.mark.slow)], ids=["few", "more"])
+@pytest.mark.parametrize(
+    "seeds", [range(4), pytest.param(range(4, sized(20, 100)), marks=pytest.mark.slow)], ids=["few", "more"]
+)
 def test_no_forged_block_ends_a_mount(seeds: range) -> None:
     for seed in seeds:
         forged.run(seed)

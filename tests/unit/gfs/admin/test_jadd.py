@@ -17,6 +17,7 @@ from corral.gfs.disk.superblock import read as read_superblock
 from corral.gfs.tools.fsck import check as fsck
 from tests.support.engines.gfs.crash import Log, before_flush, crash_image, survey
 from tests.support.engines.gfs.nodes import ME, Cluster, Node
+from tests.support.forms import sized
 from tests.support.gfs.mounted import Mounted
 from tests.support.gfs.world import BLOCK, MemoryDisk, World
 from tests.support.plants.beside import caught_by
@@ -146,7 +147,7 @@ def test_only_what_can_be_is_added() -> None:
     m.unmount_clean()
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", range(sized(1, 3)))
 def test_power_lost_at_any_moment_leaves_a_whole_journal_or_none(seed: int) -> None:
     """With torn blocks; also when a second journal is added, whose names go beside those of the first."""
     m = Mounted(blocks=4096, journal_blocks=64)

@@ -17,6 +17,7 @@ from corral.gfs.locking.glock import EX
 from corral.gfs.space.quota.tickets import Ticket
 from corral.gfs.volume import VolumeOptions
 from tests.support.engines.gfs.crash import crash_image
+from tests.support.forms import sized
 from tests.support.gfs.mounted import ME, O_RDWR, Mounted
 from tests.support.gfs.quotas import SUPERUSER, QuotaWork, check_counted, check_limits, make_tops, set_limits
 from tests.support.plants.beside import caught_by
@@ -356,7 +357,7 @@ def cut_everywhere(m: Mounted, play: Callable[[], None], then: Callable[[], None
         m.run(check_counted(m.fs))
 
 
-@pytest.mark.parametrize("cuts", [6, pytest.param(80, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("cuts", [6, pytest.param(sized(20, 80), marks=pytest.mark.slow)])
 def test_a_power_cut_during_the_commands(cuts: int) -> None:
     m = Mounted(4096)
     for path in ("a", "a/b", "a/b/c"):

@@ -18,6 +18,7 @@ from corral.gfs.disk.format import BLOCK
 from corral.gfs.locking.glock import EX, TRY
 from tests.support.engines.gfs import scrubs
 from tests.support.engines.gfs.scrubs import FAST, Post, scrub
+from tests.support.forms import sized
 from tests.support.gfs.mounted import Mounted
 from tests.support.plants.beside import caught_by
 from tests.unit.gfs.pair import ME, O_RDWR, Pair
@@ -166,7 +167,7 @@ def test_it_finds_each_kind_of_damage(image: bytes, damage: str) -> None:
 @pytest.mark.slow
 def test_no_content_with_a_right_checksum_ends_the_scrub(image: bytes) -> None:
     numbers = [blocks_of(image, kind) for kind in WALKED[1:] if kind != fmt.XATTR]
-    for seed in range(8):
+    for seed in range(sized(3, 8)):
         rng, m = Random(seed), mounted(image)
         flip(m.disk.content, blocks_of(image, fmt.XATTR)[0])  # This makes it search the directories too.
         for number in (rng.choice(each) for each in rng.sample(numbers, 4)):
@@ -338,5 +339,5 @@ def test_plant_a_resumed_scrub_forgets_its_findings(patch: pytest.MonkeyPatch) -
 @pytest.mark.slow
 @pytest.mark.interpreted
 def test_no_false_alarm_beside_the_work_of_three_mounts() -> None:
-    for seed in (0, 1, 2, 103):  # In the last one, a glock leaves for good while a check waits for it.
+    for seed in sized((0, 103), (0, 1, 2, 103)):  # In the last one, a glock leaves for good while a check waits for it.
         scrubs.run(seed)

@@ -7,6 +7,7 @@ import pytest
 
 import corral
 from corral.gfs.cache.kernel.view import KernelView
+from tests.support.forms import sized
 from tests.unit.gfs.explorer import VIEW_FIELDS, Bound, State, Violation, explore
 
 CHANGES = (
@@ -41,7 +42,8 @@ def test_a_read_ends_where_another_node_has_cut_the_file(change):
 @pytest.mark.slow
 @pytest.mark.parametrize("change", CHANGES, ids=name)
 def test_any_read_beside_any_change_of_another_node(change):
-    assert explore(Bound(changes=((change,),), reads=((READS,),), remote=(REMOTE,), sizes=(1, 3))) > 1000
+    remote = sized(REMOTE[CHANGES.index(change) % 2 :: 2], REMOTE)  # The short form has one write and one truncation.
+    assert explore(Bound(changes=((change,),), reads=((READS,),), remote=(remote,), sizes=(1, 3))) > 1000
 
 
 def glimpsed(*remote, reads=READ_ONE):

@@ -11,6 +11,7 @@ from corral.gfs.locking import ioqueue
 from corral.gfs.ops.direct import Direct
 from tests.support.engines.direct_pump import PASSED_ON, SimulatedPump, pass_through
 from tests.support.engines.gfs import direct
+from tests.support.forms import sized
 from tests.support.gfs.mounted import ME, O_RDWR, Mounted
 from tests.support.gfs.world import BLOCK, World
 from tests.support.plants.beside import caught_by
@@ -22,32 +23,32 @@ def test_direct_requests_beside_everything_that_ends_a_grant():
     assert sum(direct.run(seed)["operations"] for seed in range(2)) > 100
 
 
-def play_more_seeds(*, first):
-    for seed in sorted(range(2, 30), key=lambda seed: seed != first):
+def play_more_seeds(*, first, end=30):
+    for seed in sorted(range(2, end), key=lambda seed: seed != first):
         direct.run(seed)
 
 
 @pytest.mark.slow
 def test_more_seeds_of_direct_requests():
-    play_more_seeds(first=2)
+    play_more_seeds(first=2, end=sized(9, 30))
 
 
-@caught_by("GFS-38", test_more_seeds_of_direct_requests)
+@caught_by("GFS-38", lambda: play_more_seeds(first=2))
 def test_plant_a_hand_over_does_not_drain_the_grant(monkeypatch):
     withdraw_without_a_drain(monkeypatch, in_hand_overs=True)
 
 
-@caught_by("GFS-38", test_more_seeds_of_direct_requests)
+@caught_by("GFS-38", lambda: play_more_seeds(first=2))
 def test_plant_blocks_are_freed_before_the_grant_is_drained(monkeypatch):
     withdraw_without_a_drain(monkeypatch, in_hand_overs=False)
 
 
-@caught_by("FUSE-40", test_more_seeds_of_direct_requests)
+@caught_by("FUSE-40", lambda: play_more_seeds(first=2))
 def test_plant_the_threads_keep_a_withdrawn_grant(monkeypatch):
     monkeypatch.setattr(Table, "remove", lambda self, grant: setattr(grant, "table", None))
 
 
-@caught_by("FUSE-40", test_more_seeds_of_direct_requests)
+@caught_by("FUSE-40", lambda: play_more_seeds(first=2))
 def test_plant_the_threads_flush_in_place_of_a_commit(monkeypatch):
     rewrite(monkeypatch, grants.Grant, "require_commit", "self.table.update(self)", "pass")
 
@@ -64,7 +65,7 @@ def test_plant_a_grant_leaves_blocks_in_the_cache(monkeypatch):
     monkeypatch.setattr(Direct, "_allow_writes", keeping)
 
 
-@caught_by("GFS-40", test_more_seeds_of_direct_requests)
+@caught_by("GFS-40", lambda: play_more_seeds(first=2))
 def test_plant_a_direct_write_stays_in_the_cache(monkeypatch):
     async def nothing(self, inode):
         pass

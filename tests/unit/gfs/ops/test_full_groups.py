@@ -15,6 +15,7 @@ from corral.gfs.space.placement import GroupOrder
 from corral.gfs.tools import mkfs
 from tests.support.engines.gfs import nodes
 from tests.support.engines.gfs.nodes import ME, Cluster, Node
+from tests.support.forms import sized
 from tests.support.gfs.mounted import O_WRONLY, fails
 from tests.support.gfs.world import BLOCK, MemoryDisk, World
 
@@ -137,7 +138,7 @@ def test_the_count_of_the_skipped_groups_ends_with_the_mount(end):
     assert sum(rgrp.counted for rgrp in filesystem.volume.rgrps) < 300
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", range(sized(1, 4)))
 def test_a_search_fails_only_when_every_group_is_full(seed):
     filled, rng = Filled(seed), Random(seed)
     filled.fill(range(filled.order.count))
@@ -151,7 +152,7 @@ def test_a_search_fails_only_when_every_group_is_full(seed):
 
 
 @pytest.mark.interpreted
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", range(sized(1, 3)))
 def test_a_new_mount_does_not_collect_the_last_blocks_of_full_groups(seed, monkeypatch):
     monkeypatch.setattr(allocation, "MARGIN_SHARE", 2 * GROUP)  # Large groups have no margin either.
     filled = Filled(seed)

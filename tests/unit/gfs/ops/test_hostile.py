@@ -13,6 +13,7 @@ from corral.gfs.journal.replay import JournalDamaged
 from corral.gfs.mount import mount
 from corral.gfs.tools import mkfs
 from corral.gfs.volume import DAMAGED_MAX, VolumeOptions
+from tests.support.forms import sized
 from tests.support.gfs.mounted import ME, Mounted
 from tests.support.gfs.world import MemoryDisk, World
 
@@ -100,7 +101,7 @@ def damage(content: bytearray, rng: Random) -> None:
         content[at : at + BLOCK] = fmt.seal(block, type_, number, generation)
 
 
-@pytest.mark.parametrize("seed", range(60))
+@pytest.mark.parametrize("seed", range(sized(20, 60)))
 def test_whatever_is_damaged_the_answer_is_an_error(images: tuple[bytes, bytes], seed: int) -> None:
     rng = Random(seed)
     m = on(images[seed % 2])

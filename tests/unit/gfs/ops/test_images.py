@@ -14,6 +14,7 @@ from corral.gfs.locking.glock import EX
 from corral.gfs.ops.copies import UNIT, Copies
 from tests.support.engines.direct_pump import pass_through
 from tests.support.engines.gfs import images
+from tests.support.forms import sized
 from tests.support.gfs.clones import CONTENT, MIB, clone, fill_disk, free, inode_of, twins
 from tests.support.gfs.mounted import ME, O_RDONLY, O_RDWR, Mounted, fails
 from tests.support.gfs.quotas import check_counted
@@ -31,37 +32,37 @@ def test_guests_on_clones_beside_everything_else():
     assert sum(images.run(seed, cuts=2)["operations"] for seed in range(2)) > 100
 
 
-def play_more_seeds(*, first):
-    for seed in sorted(range(2, 22), key=lambda seed: seed != first):
+def play_more_seeds(*, first, end=22):
+    for seed in sorted(range(2, end), key=lambda seed: seed != first):
         images.run(seed, cuts=2)
 
 
 @pytest.mark.slow
 def test_more_seeds_of_guests_on_clones():
-    play_more_seeds(first=2)
+    play_more_seeds(first=2, end=sized(6, 22))
 
 
-@caught_by("GFS-141", test_more_seeds_of_guests_on_clones)
+@caught_by("GFS-141", lambda: play_more_seeds(first=2))
 def test_plant_every_range_is_alone(monkeypatch):
     every_range_is_alone(monkeypatch)
 
 
-@caught_by("GFS-142", test_more_seeds_of_guests_on_clones)
+@caught_by("GFS-142", lambda: play_more_seeds(first=2))
 def test_plant_a_write_leaves_the_pages_of_a_reader(monkeypatch):
     monkeypatch.setattr(ReadPages, "overlaps", lambda *_: False)
 
 
-@caught_by("FUSE-40", test_more_seeds_of_guests_on_clones)
+@caught_by("FUSE-40", lambda: play_more_seeds(first=2))
 def test_plant_the_threads_keep_an_exclusive_range(monkeypatch):
     rewrite(monkeypatch, Grant, "overlapping", "self.table is not None", "False")
 
 
-@caught_by("FUSE-40", test_more_seeds_of_guests_on_clones)
+@caught_by("FUSE-40", lambda: play_more_seeds(first=2))
 def test_plant_the_threads_get_an_exclusive_range(monkeypatch):
     rewrite(monkeypatch, Grant, "alike_around", "self._exclusive", "()")
 
 
-@caught_by("FUSE-40", test_more_seeds_of_guests_on_clones)
+@caught_by("FUSE-40", lambda: play_more_seeds(first=2))
 def test_plant_the_threads_write_beside_a_new_reader(monkeypatch):
     rewrite(monkeypatch, Grant, "pages_read", "self.table is not None", "False")
 

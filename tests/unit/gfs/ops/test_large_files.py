@@ -11,6 +11,7 @@ from corral.gfs.disk import format as fmt
 from corral.gfs.disk.device import PARALLEL
 from corral.gfs.disk.extentnode import END
 from corral.gfs.ops.content import SEEK_DATA, SEEK_HOLE
+from tests.support.forms import sized
 from tests.support.gfs.mounted import ME, Mounted
 from tests.support.gfs.world import BLOCK
 
@@ -159,7 +160,7 @@ def test_fsck_corrects_an_index_entry_that_hides_extents(m: Mounted, change: int
 
 
 @pytest.mark.interpreted
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", range(sized(1, 4)))
 def test_every_operation_loads_what_it_needs(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(extent, "ROOT_ITEMS", 2)
     monkeypatch.setattr(extent, "NODE_ITEMS", 3)
