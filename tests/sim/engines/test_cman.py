@@ -7,6 +7,7 @@ from tests.sim.replay import explained, seeds_of
 from tests.support.engines import cman_changes
 from tests.support.engines.cman_cluster import DETECT, TIMING, Cluster, Violation, run
 from tests.support.engines.notation import Story
+from tests.support.forms import sized
 from tests.support.plants import change_plants
 from tests.support.plants.cman_plants import PLANTS, Plant
 from tests.support.plants.search import seeds_for
@@ -35,7 +36,7 @@ NARROWED = {
 
 
 def test_no_invariant_is_violated() -> None:
-    for seed in seeds_of(60):
+    for seed in seeds_of(sized(15, 60)):
         with explained("cman", seed):
             run(seed)
 
@@ -86,7 +87,7 @@ def whole_cluster(seed: int, size: int) -> Cluster:
 @pytest.mark.parametrize("size", [3, 5, 7])
 def test_a_plain_crash_waits_no_longer_than_its_detection(size: int) -> None:
     """The survivors serve in the next active view about `detect` after the last heartbeat: the guard costs nothing."""
-    for seed in range(5):
+    for seed in range(sized(2, 5)):
         cluster = whole_cluster(seed, size)
         victim = cluster.nodes[size]
         survivors = [node for node in cluster.nodes.values() if node is not victim]

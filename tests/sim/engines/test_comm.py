@@ -9,10 +9,11 @@ import pytest
 
 from tests.sim.replay import explained
 from tests.support.engines.comm_sessions import run
+from tests.support.forms import sized
 from tests.support.plants.comm_plants import PLANTS, Plant, violation
 
 
-@pytest.mark.parametrize("seed", range(25))
+@pytest.mark.parametrize("seed", range(sized(6, 25)))
 def test_honest_engines_hold(seed: int) -> None:
     with explained("comm", seed):
         run(seed)
@@ -20,7 +21,8 @@ def test_honest_engines_hold(seed: int) -> None:
 
 @pytest.mark.slow
 def test_the_same_seed_gives_the_same_trace() -> None:
-    assert [run(seed) for seed in range(3)] == [run(seed) for seed in range(3)]
+    seeds = range(sized(1, 3))
+    assert [run(seed) for seed in seeds] == [run(seed) for seed in seeds]
     assert run(0) != run(1)
 
 

@@ -7,6 +7,7 @@ import pytest
 from tests.sim.replay import explained, seeds_of
 from tests.support.engines import dlm_deadlocks, dlm_departures, dlm_values
 from tests.support.engines.dlm_cluster import run
+from tests.support.forms import sized
 from tests.support.plants.dlm_plants import FOUND_BY
 from tests.support.plants.search import seeds_for
 
@@ -24,7 +25,7 @@ def run_all(name, body, count, happens):
 
 def test_no_invariant_is_violated():
     happens = ("granted", "increments", "invalid", "abandoned", "adopted", "purges", "queries", "spoiled")
-    run_all("dlm", run, 50, happens)
+    run_all("dlm", run, sized(20, 50), happens)
 
 
 def test_a_seed_is_one_run():
@@ -32,15 +33,15 @@ def test_a_seed_is_one_run():
 
 
 def test_no_acknowledged_write_is_missed():
-    run_all("dlm.values", dlm_values.run, 15, ("writes", "reads", "alternatives", "abandoned"))
+    run_all("dlm.values", dlm_values.run, sized(5, 15), ("writes", "reads", "alternatives", "abandoned"))
 
 
 def test_members_that_leave_in_good_order_lose_no_value():
-    run_all("dlm.departures", dlm_departures.run, 30, ("writes", "departures", "abandoned"))
+    run_all("dlm.departures", dlm_departures.run, sized(10, 30), ("writes", "departures", "abandoned"))
 
 
 def test_deadlocks_are_found_and_no_others():
-    run_all("dlm.deadlocks", dlm_deadlocks.run, 25, ("cycles", "victims", "crossing", "abandoned"))
+    run_all("dlm.deadlocks", dlm_deadlocks.run, sized(8, 25), ("cycles", "victims", "crossing", "abandoned"))
 
 
 # --- the checkers, checked -------------------------------------------------------------------------------------------

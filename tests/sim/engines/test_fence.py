@@ -9,9 +9,10 @@ import pytest
 from corral.fence.engine import FenceEngine
 from tests.sim.replay import explained, outputs_by_hash_seed
 from tests.support.engines import fence_cluster
+from tests.support.forms import sized
 from tests.support.plants.fence_plants import PLANTS
 
-SEEDS = range(150)
+SEEDS = range(sized(50, 150))
 PLANT_SEEDS = range(50)
 
 

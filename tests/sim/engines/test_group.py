@@ -4,10 +4,11 @@ import pytest
 
 from tests.sim.replay import explained, outputs_by_hash_seed
 from tests.support.engines import group_cluster
+from tests.support.forms import sized
 from tests.support.plants.group_plants import PLANTS, Plant
 from tests.support.plants.search import seeds_for
 
-SEEDS = range(100)
+SEEDS = range(sized(25, 100))
 
 pytestmark = pytest.mark.interpreted  # The checkers replace two methods of the engine, to watch them.
 
@@ -25,7 +26,7 @@ def test_no_violation() -> None:
 def test_a_seed_is_one_story() -> None:
     """In another process, with another hash seed."""
     code = "from tests.support.engines.group_cluster import run\n"
-    code += "print([run(seed).trace.hexdigest() for seed in range(10)])"
+    code += f"print([run(seed).trace.hexdigest() for seed in range({sized(3, 10)})])"
     assert len(outputs_by_hash_seed(code)) == 1
 
 

@@ -8,6 +8,7 @@ import pytest
 
 from corral import ClusterError
 from tests.sim.replay import run_seeds
+from tests.support.forms import sized
 from tests.support.guests import chores, faults, stories
 from tests.support.guests.libvirt import CD, SECRET
 from tests.support.plants.guest_plants import PLANTS
@@ -22,12 +23,15 @@ def test_story(story):
 
 @pytest.mark.slow
 def test_no_violation():
-    assert sum(run.operations for run in run_seeds("guests", count=60)) > 300
+    count = sized(8, 60)
+    assert sum(run.operations for run in run_seeds("guests", count=count)) > 5 * count
 
 
 @pytest.mark.slow
 def test_each_pair_of_faults_after_an_action():
-    for seed, pair in enumerate(combinations(faults.FAULTS, 2)):
+    """In the short form, each fault is the first of one pair and the second of another."""
+    ring = zip(faults.FAULTS, faults.FAULTS[7:] + faults.FAULTS[:7], strict=True)
+    for seed, pair in enumerate(sized(ring, combinations(faults.FAULTS, 2))):
 
         async def body(world, pair=pair, seed=seed):
             world.seen = set(pair)

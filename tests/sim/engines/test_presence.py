@@ -9,6 +9,7 @@ from tests.sim.replay import explained, seeds_of
 from tests.simulator import harness
 from tests.simulator.simulation import Simulation
 from tests.support.engines.presence_cluster import ReleasedCluster, run
+from tests.support.forms import sized
 from tests.support.nodes import nodes, provided
 from tests.support.plants.cman_plants import Plant
 from tests.support.plants.presence_plants import PLANTS
@@ -16,7 +17,7 @@ from tests.support.plants.search import seeds_for
 
 
 def test_no_invariant_is_violated() -> None:
-    for seed in seeds_of(40):
+    for seed in seeds_of(sized(10, 40)):
         with explained("presence", seed):
             run(seed)
 

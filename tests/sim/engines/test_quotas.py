@@ -1,6 +1,7 @@
 """Quotas on several mounts: the bound, the cost, commands during work, a freeze, and earlier versions."""
 
 from errno import EDQUOT
+from functools import partial
 from random import Random
 from typing import Any
 
@@ -13,12 +14,14 @@ from corral.gfs.disk.format import BLOCK
 from corral.gfs.locking.glock import EX, UN
 from corral.gfs.space.quota import admission
 from corral.gfs.space.quota.table import Table
-from tests.sim.bodies import BODIES
+from tests.simulator import harness
 from tests.support.engines.gfs import quotas
 from tests.support.engines.gfs.nodes import Cluster
+from tests.support.forms import LONG, sized
 from tests.support.gfs.quotas import SUPERUSER, USERS, check_counted
 from tests.support.gfs.world import World
 from tests.support.mounts import by_hand
+from tests.support.mounts.quotas import limited
 from tests.support.plants import quota_plants
 from tests.support.plants.beside import caught_by
 
@@ -43,14 +46,17 @@ def test_three_nodes_fill_one_quota_and_one_is_killed() -> None:
         quotas.run(seed, "fill")
 
 
-@pytest.mark.parametrize("seed", [1, 2, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(3, 9))])
+@pytest.mark.parametrize(
+    "seed", [1, 2, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(3, sized(5, 9)))]
+)
 def test_work_and_commands_on_three_nodes(seed: int) -> None:
     quotas.run(seed)
 
 
 @pytest.mark.slow
 def test_whole_nodes_under_faults() -> None:
-    assert BODIES["files.quotas"].run(0).counts["refused at a limit"]
+    outcome = harness.run(0, partial(limited, brief=not LONG), knobs=harness.nasty(0))
+    assert outcome.result["counts"]["refused at a limit"]
 
 
 def test_far_from_a_limit_no_step_needs_the_table() -> None:

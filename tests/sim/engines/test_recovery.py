@@ -4,10 +4,11 @@ import pytest
 
 from tests.sim.replay import explained, outputs_by_hash_seed
 from tests.support.engines import recovery_cluster
+from tests.support.forms import sized
 from tests.support.plants.recovery_plants import PLANTS, Plant
 from tests.support.plants.search import seeds_for
 
-SEEDS = range(100)
+SEEDS = range(sized(25, 100))
 
 
 @pytest.mark.slow
@@ -25,7 +26,8 @@ def test_no_violation() -> None:
 @pytest.mark.slow
 def test_a_seed_is_one_story() -> None:
     """In another process, with another hash seed."""
-    code = "from tests.support.engines.recovery_cluster import run; print([run(seed) for seed in range(20)])"
+    code = "from tests.support.engines.recovery_cluster import run\n"
+    code += f"print([run(seed) for seed in range({sized(3, 20)})])"
     assert len(outputs_by_hash_seed(code)) == 1
 
 

@@ -20,6 +20,7 @@ from corral.gfs.volume import VolumeOptions
 from corral.participant.filesystem import diskproof as disk_proof
 from corral.participant.filesystem.localmount import LocalMount, ReadingMount
 from tests.simulator.disk import Flushed, Landed
+from tests.support.forms import sized
 from tests.support.mounts.by_hand import MountsByHand, run
 from tests.support.mounts.files import CALLER, DEVICE, SIZE
 from tests.support.plants.beside import caught_by
@@ -194,7 +195,7 @@ def test_mounts_of_two_disks_race_while_the_last_member_dies(seed: int) -> None:
 
 @pytest.mark.slow
 def test_mounts_of_two_disks_race_in_many_orders() -> None:
-    for seed in range(3, 80):
+    for seed in range(3, sized(12, 80)):
         race(seed)
 
 

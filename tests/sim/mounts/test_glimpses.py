@@ -2,6 +2,7 @@
 
 import os
 from contextlib import suppress
+from functools import partial
 from stat import S_IFIFO, S_ISFIFO
 from typing import Any
 
@@ -15,6 +16,7 @@ from corral.gfs.ops import glimpses as glimpses_module
 from corral.gfs.ops.glimpses import Glimpses
 from corral.participant.filesystem import directwriters
 from tests.simulator import harness
+from tests.support.forms import LONG
 from tests.support.mounts import glimpses as mount_glimpses
 from tests.support.mounts.by_hand import MountsByHand, run
 from tests.support.mounts.files import CALLER
@@ -385,7 +387,7 @@ def test_a_stat_shows_each_write_of_a_guest_that_migrates() -> None:
 
 @pytest.mark.slow
 def test_a_stat_shows_each_write_under_faults() -> None:
-    assert harness.run(1, mount_glimpses.images).result["operations"] > 500
+    assert harness.run(1, partial(mount_glimpses.images, brief=not LONG)).result["operations"] > 500
 
 
 @caught_by("GFS-46", test_a_stat_shows_each_write_of_a_guest_that_migrates)

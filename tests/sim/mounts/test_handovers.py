@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+from functools import partial
 from itertools import pairwise
 from typing import Any
 
@@ -21,6 +22,7 @@ from corral.gfs.ops.reading import STREAM_MIN
 from corral.participant.filesystem import parcels
 from corral.participant.filesystem.parcels import Parcels
 from tests.simulator import harness
+from tests.support.forms import LONG
 from tests.support.mounts import handover_rows as rows
 from tests.support.mounts import handovers as mount_handovers
 from tests.support.mounts.by_hand import MountsByHand, run
@@ -340,7 +342,7 @@ def test_a_backup_gets_its_share_beside_a_busy_writer() -> None:
 
 @pytest.mark.slow
 def test_nothing_that_another_node_has_seen_is_lost() -> None:
-    assert harness.run(1, mount_handovers.turns).result["operations"] > 300
+    assert harness.run(1, partial(mount_handovers.turns, brief=not LONG)).result["operations"] > 300
 
 
 @pytest.mark.slow

@@ -3,6 +3,7 @@
 import os
 from collections.abc import Callable
 from errno import EAGAIN, ENOLCK, ENOMEM
+from functools import partial
 from typing import Any
 from unittest import mock
 
@@ -17,6 +18,7 @@ from corral.libdlm.space import KernelSpace
 from corral.participant.filesystem import lockchoice
 from corral.participant.filesystem.mount import NativeMount
 from tests.simulator import harness
+from tests.support.forms import LONG, sized
 from tests.support.mounts import by_hand, freezes, linux_dlm, mounts, restarts
 from tests.support.mounts.by_hand import Body, MountsByHand
 from tests.support.mounts.files import CALLER
@@ -257,7 +259,11 @@ def test_a_node_of_another_cluster_of_kernels_is_refused_and_the_others_go_on() 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "body",
-    [mounts.shared, freezes.shared, pytest.param(restarts.faults, marks=pytest.mark.interpreted)],
+    [
+        partial(mounts.shared, brief=not LONG),
+        partial(freezes.shared, brief=not LONG),
+        pytest.param(partial(restarts.faults, episodes=sized(3, 6)), marks=pytest.mark.interpreted),
+    ],
     ids=["files", "freezes", "restarts"],
 )
 def test_applications_keep_their_promises_under_faults(body: harness.Body) -> None:

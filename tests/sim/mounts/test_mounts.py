@@ -8,11 +8,16 @@ from corral.gfs.cache.kernel import caches as kernelcaches
 from corral.gfs.cache.kernel.sweep import Sweep
 from tests.simulator import harness
 from tests.simulator.kernel import SimKernel
+from tests.support.forms import LONG, sized
 from tests.support.mounts import crowds, mappings, mounts, names, views
 
 
+def calm(kind: type[mounts.MountCluster]) -> harness.Body:
+    return partial(mounts.shared, faults=False, quiet_seconds=8, kind=kind, brief=not LONG)
+
+
 def test_a_calm_cluster_keeps_every_acknowledged_byte() -> None:
-    outcome = harness.run(6, mounts.calm)  # The mounts of this seed discard.
+    outcome = harness.run(6, calm(mounts.MountCluster))  # The mounts of this seed discard.
     assert outcome.result["operations"] > 200
     assert outcome.result["mounts"] == 3
 
@@ -42,13 +47,13 @@ def test_a_read_under_a_lock_ends_where_the_file_does() -> None:
 
 @pytest.mark.slow
 def test_a_read_without_a_lock_returns_only_what_was_written() -> None:
-    outcome = harness.run(2, mounts.calm_polls)
+    outcome = harness.run(2, calm(mounts.PollCluster))
     assert outcome.result["operations"] > 200
 
 
 @pytest.mark.slow
 def test_a_path_leads_to_the_directory_that_has_the_name_now() -> None:
-    outcome = harness.run(1, names.calm_names)
+    outcome = harness.run(1, calm(names.SiteCluster))
     assert outcome.result["operations"] > 200
 
 
@@ -66,7 +71,7 @@ def test_a_call_by_path_gets_no_error_from_a_tree_that_is_rebuilt() -> None:
 
 @pytest.mark.slow
 def test_record_locks_exclude_processes_of_all_nodes() -> None:
-    outcome = harness.run(1, mounts.calm_records)
+    outcome = harness.run(1, calm(mounts.RecordCluster))
     assert outcome.result["operations"] > 200
 
 
@@ -76,9 +81,17 @@ def test_a_writer_gets_a_file_that_many_threads_keep_reading() -> None:
 
 @pytest.mark.slow
 @pytest.mark.interpreted
-@pytest.mark.parametrize("seed", [1, 2])
+@pytest.mark.parametrize("seed", sized([1], [1, 2]))
 @pytest.mark.parametrize(
-    "body", [mounts.calm, mounts.calm_lines, mounts.calm_polls, views.calm_stripes, crowds.calm_crowds]
+    "body",
+    [
+        calm(mounts.MountCluster),
+        mounts.calm_lines,
+        calm(mounts.PollCluster),
+        views.calm_stripes,
+        crowds.calm_crowds,
+    ],
+    ids=["calm", "calm_lines", "calm_polls", "calm_stripes", "calm_crowds"],
 )
 def test_no_page_is_stale_if_every_hand_over_is_a_sweep(body, seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(kernelcaches, "PASSES_MAX", 0)

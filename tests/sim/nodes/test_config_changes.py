@@ -21,6 +21,7 @@ from corral.ipc.changes import CHANGE, CHECK, CONFIGURATION, RESET, Objection
 from corral.ipc.condition import FileState
 from corral.node.membership import changes
 from tests.simulator import harness
+from tests.support.forms import sized
 from tests.support.nodes.configfile import SimConfigFile
 from tests.support.nodes.nodes import PATHS, Cluster, lock_worker
 from tests.support.plants.beside import caught_by
@@ -267,7 +268,7 @@ def test_the_answer_is_true_whenever_a_corrald_is_killed(victim):
         outcomes.add(outcome)
         assert cluster.versions() in {"done": [[1] * 3], "failed": [[0] * 3], "unknown": [[0] * 3, [1] * 3]}[outcome]
 
-    for delay in (int(1.5**step * MILLISECOND / 4) for step in range(22)):
+    for delay in (int(1.5**step * MILLISECOND / 4) for step in range(0, 22, sized(3, 1))):
         run(body, seed=delay)
     assert outcomes >= ({"done", "unknown"} if victim == 1 else {"done"})
 

@@ -6,6 +6,7 @@ import pytest
 from corral.base.time import SECOND
 from corral.node.fencing.host import FencingHost
 from tests.simulator import harness
+from tests.support.forms import sized
 from tests.support.nodes.nodes import Cluster
 from tests.support.plants.beside import caught_by
 
@@ -67,7 +68,7 @@ async def the_old_majority_starts(sim):
     assert nodes[1].parts.fencing.failures + nodes[2].parts.fencing.failures > 0
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", range(sized(1, 3)))
 def test_the_old_majority_does_not_switch_a_survivor_off(seed):
     harness.run(seed, the_old_majority_starts)
 

@@ -15,6 +15,7 @@ from corral.participant.lockspace import NativeLockspace
 from corral.participant.participant import Participant
 from tests.simulator import harness
 from tests.simulator.network import DROP, REJECT
+from tests.support.forms import sized
 from tests.support.nodes.firewalls import GROUP, Firewalled, closed, idle
 from tests.support.nodes.nodes import DETECT, PATHS, RECOVER
 
@@ -155,6 +156,6 @@ def test_corrald_connects_only_to_ports_of_its_nodes(arguments):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", sized([2], range(3)))
 def test_joiners_of_the_same_moment_are_tested_against_each_other(seed):
     harness.run(seed, closed, knobs=harness.nasty(seed))

@@ -18,6 +18,7 @@ from corral.node.membership.network import NodeNetwork
 from tests.simulator import harness
 from tests.simulator.links import Cut, Loss, Narrow
 from tests.simulator.simulation import Simulation
+from tests.support.forms import sized
 from tests.support.nodes import links
 from tests.support.nodes.links import Linked, on
 from tests.support.nodes.nodes import DETECT, RECOVER
@@ -216,7 +217,7 @@ def test_a_loss_of_a_tenth_causes_no_new_view(networks: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(1, 3))
+@pytest.mark.parametrize("seed", range(1, sized(2, 3)))
 def test_links_fail_flap_and_change(seed: int) -> None:
     harness.run(seed, links.links, knobs=harness.nasty(seed))
 

@@ -23,6 +23,7 @@ from tests.sim.replay import run_seeds
 from tests.simulator import harness
 from tests.simulator.machine import USER
 from tests.simulator.simulation import Simulation
+from tests.support.forms import sized
 from tests.support.nodes import nodes
 
 pytestmark = pytest.mark.slow
@@ -43,7 +44,7 @@ def test_joins_and_leaves_that_cross_rounds_cost_no_participant_its_life() -> No
 
 
 def test_participants_that_stand_still_for_less_than_recover_live_on() -> None:
-    for seed in (2, 3):
+    for seed in sized((2,), (2, 3)):
         harness.run(seed, nodes.stalls)
 
 
@@ -69,7 +70,7 @@ async def asleep(sim: Simulation) -> None:
 
 
 def test_a_cluster_that_slept_as_a_whole_goes_on_as_it_was() -> None:
-    for seed in (1, 2):
+    for seed in sized((1,), (1, 2)):
         harness.run(seed, asleep)
 
 

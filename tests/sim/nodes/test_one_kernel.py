@@ -12,6 +12,7 @@ from tests.simulator import harness
 from tests.simulator.machine import Machine
 from tests.simulator.process import Process
 from tests.simulator.simulation import Simulation
+from tests.support.forms import sized
 from tests.support.nodes.nodes import DETECT, RECOVER, Cluster, lock_worker
 
 pytestmark = pytest.mark.slow
@@ -21,6 +22,8 @@ PATIENT = 2  # the node that is fenced late
 
 class OneKernel(Cluster):
     """Three nodes with a network each under one kernel: every process can see and kill every other."""
+
+    pause_ns = sized(6, 1) * Cluster.pause_ns
 
     def __init__(self, sim: Simulation, delay: int) -> None:
         self.delay = delay
@@ -115,11 +118,11 @@ async def starved(sim: Simulation) -> None:
 
 
 def test_nodes_that_hardly_get_the_processor_find_together() -> None:
-    for seed in range(1, 7):
+    for seed in range(1, sized(3, 7)):
         harness.run(seed, starved)
 
 
 def test_a_node_that_lives_again_in_the_same_process_is_not_killed_for_what_it_was() -> None:
-    for seed in range(1, 4):
+    for seed in range(1, sized(2, 4)):
         harness.run(seed, back_before_it_is_fenced)
         harness.run(seed, member_before_it_is_fenced)

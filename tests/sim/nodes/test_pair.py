@@ -21,6 +21,7 @@ from corral.participant.participant import Participant
 from tests.sim.replay import run_seeds
 from tests.simulator import harness
 from tests.simulator.simulation import Simulation
+from tests.support.forms import sized
 from tests.support.nodes import keyed, nodes
 from tests.support.nodes.pair import Pair, cut_after_a_restart
 from tests.support.plants.beside import caught_by
@@ -34,12 +35,13 @@ def test_lock_workers_under_faults() -> None:
 
 
 def test_whichever_node_an_operator_lets_continue() -> None:
-    for run in run_seeds("nodes.confirmed", count=2):
+    for run in run_seeds("nodes.confirmed", count=sized(1, 2)):
         assert run.operations > 100
 
 
 async def started(sim: Simulation) -> Pair:
     pair = Pair(sim, 2, nodes.lock_worker)
+    pair.pause_ns *= sized(6, 1)
     await pair.keep_running(15 * SECOND)
     assert pair.settled()
     return pair

@@ -3,6 +3,7 @@
 import pytest
 
 from tests.sim.replay import run_seeds
+from tests.support.forms import sized
 
 pytestmark = pytest.mark.slow
 
@@ -14,5 +15,5 @@ def test_what_members_saw_is_as_if_one_had_done_it_all() -> None:
 
 @pytest.mark.parametrize("body", ["recipes.restarts", "recipes.replicas"])
 def test_replicas_lose_no_change_in_silence(body: str) -> None:
-    for run in run_seeds(body, count=2):
+    for run in run_seeds(body, count=sized(1, 2)):
         assert run.operations > 100

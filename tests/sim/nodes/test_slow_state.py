@@ -10,12 +10,17 @@ from corral.base.world import Completed, World
 from corral.cman.timing import DISK_MIN
 from tests.simulator import harness
 from tests.simulator.simulation import Simulation
+from tests.support.forms import sized
 from tests.support.nodes.nodes import DETECT, RECOVER, Cluster, lock_worker
 
 pytestmark = pytest.mark.slow
 
 
-class QuickSwitch(Cluster):
+class Paced(Cluster):
+    pause_ns = sized(6, 1) * Cluster.pause_ns
+
+
+class QuickSwitch(Paced):
     """The power is off as soon as it is requested."""
 
     async def power_switch(self, world: World, argv: Sequence[str], stdin: bytes) -> Completed:
@@ -56,14 +61,14 @@ async def back_before_its_fencing_began(sim: Simulation) -> None:
 
 
 def test_a_node_is_not_fenced_after_it_was_agreed_to_let_it_in() -> None:
-    for seed in range(1, 4):
+    for seed in range(1, sized(2, 4)):
         harness.run(seed, back_before_its_fencing_began)
 
 
 async def hangs_in_a_round(sim: Simulation) -> None:
     """The state disk of node 2 stops answering while its heartbeats go on; then a round begins that it cannot write
     down."""
-    cluster = Cluster(sim, 3, lock_worker)
+    cluster = Paced(sim, 3, lock_worker)
     await sim.wait_until(15 * SECOND)
     assert cluster.settled()
     hold_up(sim, 2, "lift", 1000 * SECOND)
@@ -79,7 +84,7 @@ async def hangs_in_a_round(sim: Simulation) -> None:
 
 async def hang_together(sim: Simulation) -> None:
     """As when all nodes are of one machine, and something else keeps its disk busy."""
-    cluster = Cluster(sim, 3, lock_worker)
+    cluster = Paced(sim, 3, lock_worker)
     await sim.wait_until(15 * SECOND)
     assert cluster.settled()
     corralds = [sim.machines[f"n{number}"].running("corrald") for number in cluster.numbers]
@@ -98,7 +103,7 @@ async def hang_together(sim: Simulation) -> None:
 
 
 def test_a_state_disk_that_hangs_does_not_stop_other_nodes_for_ever() -> None:
-    for seed in range(1, 4):
+    for seed in range(1, sized(2, 4)):
         harness.run(seed, hangs_in_a_round)
 
 

@@ -13,6 +13,7 @@ from corral.monitor.whatif.story import Action, parse_story
 from corral.node.answers.votes import rules_of
 from corral.node.membership.record import record_of
 from tests.simulator import harness
+from tests.support.forms import sized
 from tests.support.nodes.changing import ChangingCluster, with_node, with_two_node
 
 STEP_NS = 5 * SECOND
@@ -114,6 +115,6 @@ async def compare(sim):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", range(sized(4, 12)))
 def test_the_cluster_does_what_was_predicted(seed):
     harness.run(seed, compare)

@@ -594,35 +594,56 @@ async def final_check(sim: Simulation, world: World, acknowledged: Acknowledged)
 
 FAULT_SECONDS = 60
 QUIET_SECONDS = 40
+# A brief run has as many faults in less time, and ends as soon as all nodes work again.
+BRIEF_FORMING_SECONDS = 3
+BRIEF_FAULT_SECONDS = 20
 
 
-async def shared(sim: Simulation, *, faults: bool = True, kind: type[FileCluster] = FileCluster) -> dict[str, int]:
+async def run_quietly(cluster: FileCluster, seconds: int, *, brief: bool, faults: bool = True) -> None:
+    """The last phase of a run. A fault can end a mount until `RECOVER` has passed, so earlier work does not count."""
+    sim = cluster.sim
+    since, end = sim.now + RECOVER * faults, sim.now + seconds * SECOND
+    if not brief:
+        await cluster.keep_running(end)
+        return
+    while not (cluster.settled() and all(cluster.oracle.last_act.get(n, 0) > since for n in cluster.numbers)):
+        if sim.now >= end:
+            raise Violation(f"SIM-4 not all nodes work after {seconds} s without a fault")
+        await cluster.keep_running(sim.now + SECOND // 2)
+
+
+async def shared(
+    sim: Simulation, *, faults: bool = True, kind: type[FileCluster] = FileCluster, brief: bool = False
+) -> dict[str, int]:
+    forming_seconds, fault_seconds = (BRIEF_FORMING_SECONDS, BRIEF_FAULT_SECONDS) if brief else (20, FAULT_SECONDS)
     count = sim.rng.choice((3, 3, 3, 4))
     sim.disk(DEVICE, SIZE)
     world = sim.machine(99, hosts=("outside",)).attach("administrator").world
     await prepare(sim, world)
     cluster = kind(sim, count)
-    await cluster.keep_running(20 * SECOND)
+    await cluster.keep_running(forming_seconds * SECOND)
     if not cluster.settled():
-        raise Violation("SIM-4 the cluster did not form in 20 s")
+        raise Violation(f"SIM-4 the cluster did not form in {forming_seconds} s")
     plan = []
     if faults:
         machines = tuple(f"n{n}" for n in cluster.numbers)
         scope = Scope(machines, ("corrald", "worker"))
-        plan = survivable(draw_plan(sim.rng, scope, duration_ns=FAULT_SECONDS * SECOND, count=sim.rng.randrange(5, 9)))
+        plan = survivable(draw_plan(sim.rng, scope, duration_ns=fault_seconds * SECOND, count=sim.rng.randrange(5, 9)))
         if sim.rng.random() < 0.4:
             # A mount alone that stalls for longer than `recover`: its corrald evicts it.
             pause = Pause(sim.rng.choice(machines), "worker")
-            begin = sim.rng.randrange(40) * SECOND
+            begin = sim.rng.randrange(fault_seconds * 2 // 3) * SECOND
             plan.append(Timed(begin, begin + 2 * RECOVER, pause))
-        plan += draw_outages(sim.rng, scope, duration_ns=FAULT_SECONDS * SECOND, timeout_ns=DISK_TIMEOUT)
+        plan += draw_outages(sim.rng, scope, duration_ns=fault_seconds * SECOND, timeout_ns=DISK_TIMEOUT)
         hurting = sim.loop.create_task(inject(sim, plan))
-        await cluster.keep_running(sim.now + FAULT_SECONDS * SECOND)
+        await cluster.keep_running(sim.now + fault_seconds * SECOND)
         await hurting
-        await cluster.keep_running(sim.now + QUIET_SECONDS * SECOND)
+        await run_quietly(cluster, QUIET_SECONDS, brief=brief)
         if not cluster.settled():
             views = {n: str(node.view) for n, node in sorted(cluster.oracle.nodes.items())}
             raise Violation(f"SIM-4 {QUIET_SECONDS} s after the last fault the views are {views}")
+    elif brief:
+        await run_quietly(cluster, 15, brief=True, faults=False)
     late = [n for n in cluster.numbers if sim.now - cluster.oracle.last_act.get(n, 0) > 15 * SECOND]
     if late:
         raise Violation(f"SIM-4 nodes {late} have not worked for 15 s although all faults are over\n{cluster.stuck()}")

@@ -168,7 +168,7 @@ def is_alive(kernel: SimKernel) -> bool:
     return kernel.process.alive and not kernel.withdrawn
 
 
-async def shared(sim: Simulation, *, faults: bool = True) -> dict[str, int]:
+async def shared(sim: Simulation, *, faults: bool = True, brief: bool = False) -> dict[str, int]:
     made: list[FreezeCluster] = []
 
     def make(sim: Simulation, count: int) -> FreezeCluster:
@@ -178,7 +178,9 @@ async def shared(sim: Simulation, *, faults: bool = True) -> dict[str, int]:
         operator.spawn(made[0].operate(operator.world, mounts.FAULT_SECONDS + 15 if faults else 5), "freeze and thaw")
         return made[0]
 
-    result = await mounts.shared(sim, faults=faults, quiet_seconds=mounts.QUIET_SECONDS if faults else 3, kind=make)
+    result = await mounts.shared(
+        sim, faults=faults, quiet_seconds=mounts.QUIET_SECONDS if faults else 3, kind=make, brief=brief
+    )
     if not made[0].held:
         raise Violation(f"SIM-4 none of {made[0].freezes} freezes has held")
     return result | {"freezes": made[0].freezes, "held": made[0].held}

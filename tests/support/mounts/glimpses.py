@@ -150,9 +150,9 @@ class ImageCluster(MountCluster):
         return Guest, Watcher
 
 
-async def images(sim: Simulation, *, faults: bool = True) -> dict[str, int]:
+async def images(sim: Simulation, *, faults: bool = True, brief: bool = False) -> dict[str, int]:
     """An image that one node after the other writes directly, and all nodes watch."""
-    return await shared(sim, faults=faults, kind=ImageCluster)
+    return await shared(sim, faults=faults, kind=ImageCluster, brief=brief)
 
 
 async def calm_images(sim: Simulation) -> dict[str, int]:

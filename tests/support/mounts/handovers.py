@@ -123,9 +123,9 @@ class LogCluster(ImageCluster):
         return Logger, Watcher
 
 
-async def turns(sim: Simulation, *, faults: bool = True) -> dict[str, int]:
+async def turns(sim: Simulation, *, faults: bool = True, brief: bool = False) -> dict[str, int]:
     """A file and a directory that all nodes change in turn."""
-    return await shared(sim, faults=faults, quiet_seconds=20, kind=TurnCluster)
+    return await shared(sim, faults=faults, quiet_seconds=20, kind=TurnCluster, brief=brief)
 
 
 async def logs(sim: Simulation, *, faults: bool = True) -> dict[str, int]:

@@ -30,7 +30,19 @@ from tests.simulator.openfiles import OpenFile
 from tests.simulator.process import Process
 from tests.simulator.simulation import Simulation
 from tests.simulator.syscalls import Syscalls
-from tests.support.mounts.files import COUNTERS, DEVICE, SIZE, Acknowledged, FileCluster, blackout, final_check, prepare
+from tests.support.mounts.files import (
+    BRIEF_FAULT_SECONDS,
+    BRIEF_FORMING_SECONDS,
+    COUNTERS,
+    DEVICE,
+    SIZE,
+    Acknowledged,
+    FileCluster,
+    blackout,
+    final_check,
+    prepare,
+    run_quietly,
+)
 from tests.support.nodes.nodes import DETECT, DISK_TIMEOUT, PATHS, Violation, survivable
 
 FORMING_SECONDS = 8
@@ -478,22 +490,24 @@ async def shared(
     faults: bool = True,
     quiet_seconds: int = QUIET_SECONDS,
     kind: type[MountCluster] = MountCluster,
+    brief: bool = False,
 ) -> dict[str, int]:
+    fault_seconds = BRIEF_FAULT_SECONDS if brief else FAULT_SECONDS
     sim.disk(DEVICE, SIZE)
     await prepare(sim, sim.machine(99, hosts=("outside",)).attach("administrator").world)
     cluster = kind(sim, 3)
-    await cluster.keep_running(FORMING_SECONDS * SECOND)
+    await cluster.keep_running((BRIEF_FORMING_SECONDS if brief else FORMING_SECONDS) * SECOND)
     if not cluster.settled():
         raise Violation("SIM-4 the cluster did not form in time")
     plan = []
     if faults:
         scope = Scope(tuple(f"n{n}" for n in cluster.numbers), ("corrald", "worker"))
-        plan = survivable(draw_plan(sim.rng, scope, duration_ns=FAULT_SECONDS * SECOND, count=sim.rng.randrange(5, 9)))
-        plan += draw_outages(sim.rng, scope, duration_ns=FAULT_SECONDS * SECOND, timeout_ns=DISK_TIMEOUT)
+        plan = survivable(draw_plan(sim.rng, scope, duration_ns=fault_seconds * SECOND, count=sim.rng.randrange(5, 9)))
+        plan += draw_outages(sim.rng, scope, duration_ns=fault_seconds * SECOND, timeout_ns=DISK_TIMEOUT)
         hurting = sim.loop.create_task(inject(sim, plan))
-        await cluster.keep_running(sim.now + FAULT_SECONDS * SECOND)
+        await cluster.keep_running(sim.now + fault_seconds * SECOND)
         await hurting
-    await cluster.keep_running(sim.now + quiet_seconds * SECOND)
+    await run_quietly(cluster, quiet_seconds, brief=brief, faults=faults)
     late = [n for n in cluster.numbers if sim.now - cluster.oracle.last_act.get(n, 0) > 15 * SECOND]
     if late or not cluster.settled():
         views = {n: str(node.view) for n, node in sorted(cluster.oracle.nodes.items())}

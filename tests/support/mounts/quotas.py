@@ -18,7 +18,17 @@ from corral.participant.participant import Participant
 from tests.simulator.faults import Scope, draw_plan, inject
 from tests.simulator.simulation import Simulation
 from tests.support.gfs.quotas import QuotaWork, check_counted, check_limits, make_tops, set_limits
-from tests.support.mounts.files import DEVICE, SIZE, FileCluster, blackout, final_check, prepare
+from tests.support.mounts.files import (
+    BRIEF_FAULT_SECONDS,
+    BRIEF_FORMING_SECONDS,
+    DEVICE,
+    SIZE,
+    FileCluster,
+    blackout,
+    final_check,
+    prepare,
+    run_quietly,
+)
 from tests.support.nodes.nodes import Violation, survivable
 
 MACHINES = ("n1", "n2", "n3")
@@ -59,7 +69,8 @@ async def alone(world: World) -> GfsFilesystem:
     return fs
 
 
-async def limited(sim: Simulation) -> dict[str, Any]:
+async def limited(sim: Simulation, *, brief: bool = False) -> dict[str, Any]:
+    faults_ns = BRIEF_FAULT_SECONDS * SECOND if brief else FAULTS_NS
     sim.disk(DEVICE, SIZE)
     world = sim.machine(99, hosts=("outside",)).attach("administrator").world
     await prepare(sim, world)
@@ -67,11 +78,12 @@ async def limited(sim: Simulation) -> dict[str, Any]:
     await set_limits(fs, await make_tops(fs))
     await fs.destroy()
     cluster = LimitedCluster(sim)
-    await cluster.keep_running(10 * SECOND)
+    await cluster.keep_running((BRIEF_FORMING_SECONDS if brief else 10) * SECOND)
     scope = Scope(MACHINES, ("corrald", "worker"))
-    plan = survivable(draw_plan(sim.rng, scope, duration_ns=FAULTS_NS, count=sim.rng.randrange(5, 9)))
+    plan = survivable(draw_plan(sim.rng, scope, duration_ns=faults_ns, count=sim.rng.randrange(5, 9)))
     hurting = sim.loop.create_task(inject(sim, plan))
-    await cluster.keep_running(sim.now + FAULTS_NS + QUIET_NS)
+    await cluster.keep_running(sim.now + faults_ns)
+    await run_quietly(cluster, QUIET_NS // SECOND, brief=brief)
     await hurting
     late = [n for n in cluster.numbers if sim.now - cluster.oracle.last_act.get(n, 0) > 15 * SECOND]
     if late:
