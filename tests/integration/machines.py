@@ -7,17 +7,21 @@ process of the test, in whatever way that ends; only empty control groups may st
 """
 
 import contextlib
+import fcntl
 import os
 import shlex
 import subprocess
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
+from importlib import metadata
 from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
 
+from corral.deploy.adapters import packages, wheels
+from tests.support.forms import LONG
 from tests.support.real import netns
 
 SSHD = "/usr/sbin/sshd"
@@ -91,6 +95,15 @@ printf '#!/bin/sh\\nexec /opt/corral/bin/python3 -P -m pip "$@"\\n' > bin/pip
 chmod +x bin/pip
 """
 
+# It follows an installation, and prints an archive of it. The imports write the bytecode of the libraries.
+PACK = """
+cd /
+touch opt/corral/pure-python
+ln -sf /opt/corral/bin/corral usr/local/bin/corral
+opt/corral/bin/python3 -c 'import corral.corrald.main, corral.mount.successor, corral.deploy.commands.init'
+tar -cf - opt/corral usr/local/bin/corral
+"""
+
 
 def missing() -> str:
     """Why there are no such machines here; "" when there are."""
@@ -126,6 +139,7 @@ class Machines:
         self, directory: Path, names: Sequence[str], *devices: str, managed: bool = False, system: str = "/"
     ) -> None:
         self.names = names
+        self._directory = directory
         self.config = directory / "ssh_config"
         key, known = directory / "key", directory / "known_hosts"
         subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", key], check=True)
@@ -154,7 +168,7 @@ class Machines:
             self._stack = stack.pop_all()
         self.config.write_text("\n".join([*config, ""]))
         for name in names:
-            self._await_sshd(name)
+            self._connect(name)
 
     def _start(self, stack: ExitStack, node: int, group: Path | None, variables: dict[str, object], log: Path) -> str:
         """Returns the host key of the new machine."""
@@ -188,11 +202,22 @@ class Machines:
         assert host_key, f"{variables['NAME']} did not start: {log.read_text()}"
         return host_key
 
-    def _await_sshd(self, name: str) -> None:
+    def _ssh(self, name: str, *options: str) -> list[str]:
+        """Returns a command for the directory of the machines, whose path may be too long for a socket."""
+        return [*self.as_operator, "ssh", "-F", str(self.config), "-S", f"{name}.ssh", *options, name]
+
+    def _connect(self, name: str) -> None:
+        """Opens the connection that all scripts of the test share. The commands of the operator log in themselves."""
         deadline = time.monotonic() + 60
         while (done := self.operator("ssh", "-F", self.config, name, "true")).returncode != 0:
             assert time.monotonic() < deadline, f"{name} cannot be reached: {done.stderr}"
             time.sleep(0.2)
+        command = [*self._ssh(name, "-M"), "echo; exec cat"]
+        pipe = subprocess.PIPE
+        master = subprocess.Popen(command, cwd=self._directory, stdin=pipe, stdout=pipe, text=True)
+        self._stack.callback(_end, master)
+        assert master.stdout is not None
+        master.stdout.readline()
 
     def operator(self, *command: object, directory: Path | None = None) -> subprocess.CompletedProcess[str]:
         """Runs a command on the operator's machine, which has the files of this one."""
@@ -202,19 +227,47 @@ class Machines:
         )  # fmt: skip
 
     def run(self, name: str, script: str) -> str:
-        done = self.operator("ssh", "-F", self.config, name, script)
-        assert done.returncode == 0, f"{name}: {script}:\n{done.stdout}{done.stderr}"
+        return self.pipe(name, script, b"").decode()
+
+    def pipe(self, name: str, script: str, given: bytes) -> bytes:
+        """Returns the output of a script for this input."""
+        command = [*self._ssh(name), script]
+        done = subprocess.run(command, cwd=self._directory, input=given, capture_output=True, timeout=600, check=False)
+        assert done.returncode == 0, f"{name}: {script}:\n{(done.stdout + done.stderr).decode(errors='replace')}"
         return done.stdout
 
-    def provide_pip(self) -> None:
+    def provide_pip(self, *names: str) -> None:
         """Gives each machine an empty virtual environment with the pip of these tests, if they have one. Otherwise the
         installation of corral makes it, which takes several seconds of a processor. test_ssh.py covers that."""
         if (pip := find_spec("pip")) is None:
             return
         archive = subprocess.check_output(["tar", "-C", Path(str(pip.origin)).parents[1], "-cf", "-", "pip"])
-        for name in self.names:
-            command = [*self.as_operator, "ssh", "-F", str(self.config), name, ENVIRONMENT]
-            subprocess.run(command, input=archive, timeout=600, check=True)
+        for name in names:
+            self.pipe(name, ENVIRONMENT, archive)
+
+    def provide_corral(self, *names: str) -> None:
+        """Gives each machine a copy of one installation, which all processes of this run of pytest share. In the long
+        form, the command of the operator installs corral on each machine instead."""
+        if LONG:
+            return
+        archive = self._directory.parents[1 if "PYTEST_XDIST_WORKER" in os.environ else 0] / "installation.tar"
+        with archive.with_suffix(".lock").open("w") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            if not archive.exists():
+                archive.write_bytes(self._install(names[0]))
+                names = names[1:]
+        for name in names:
+            self.pipe(name, "tar -C / -xf -", archive.read_bytes())
+
+    def _install(self, name: str) -> bytes:
+        """Installs corral with the script of `corral init`, and returns an archive of the result."""
+        self.provide_pip(name)
+        words = self.run(name, "python3 -c 'import sys; print(*sys.version_info[:2])'").split()
+        platform = wheels.here()._replace(python=(int(words[0]), int(words[1])))
+        wheel = wheels.Wheel(metadata.distribution("corral"), pure=True).write(self._directory)
+        given = packages.archives({platform: wheel}, self._directory)[platform].read_bytes()
+        install = packages.script(packages.WHEEL, "python3", "/opt/corral")
+        return self.pipe(name, f"set -e\n({install}) >&2{PACK}", given)
 
     def close(self) -> None:
         self._stack.close()

@@ -61,7 +61,7 @@ def site(tmp_path_factory):
         devices = [stack.enter_context(machines.loop_device(directory / f"{number}.img")) for number in (1, 2)]
         here = Machines(directory, NAMES, *(Path(each).name for each in devices), managed=True)
         stack.callback(here.close)
-        here.provide_pip()
+        here.provide_corral(*NAMES)
         hosts = {name: [here.network.host(node)] for node, name in enumerate(NAMES, 1)}
         for name in NAMES:
             here.run(name, proxmox.disguise(hosts) + LIBVIRT)
@@ -143,7 +143,7 @@ def test_a_survivor_takes_over_and_the_old_majority_cannot_mount(site):
     site.run("beta", "echo synced > /srv/vms/last; sync /srv/vms")
     for name in NAMES[1:]:
         site.run(name, f"{NO_RESTART}; pkill -STOP -f 'opt/[c]orral'")
-    until(lambda: "NO_QUORUM" in site.run("alpha", "corral health; true"), "the loss of the quorum")
+    until(lambda: "NO_QUORUM" in site.run("alpha", "sleep 4; corral health; true"), "the loss of the quorum")
     assert "still runs" in site.corral("cluster takeover alpha --yes", 1)
     for name in NAMES[1:]:
         site.run(name, "pkill -KILL -f 'opt/[c]orral'; sleep 1; umount -i -l /srv/data /srv/vms")
@@ -157,7 +157,9 @@ def test_a_survivor_takes_over_and_the_old_majority_cannot_mount(site):
     assert site.run("alpha", "cat /srv/data/greeting /srv/vms/last") == "hello\nsynced\n"
     for name in NAMES[1:]:
         site.run(name, "systemctl start corrald")
-    until(lambda: json.loads(site.run("beta", "corral cman status --json; true"))["quorate"], "the old majority")
+    until(
+        lambda: json.loads(site.run("beta", "sleep 2; corral cman status --json; true"))["quorate"], "the old majority"
+    )
     site.run("beta", "timeout 60 sh -c 'until corral fence ack alpha; do sleep 1; done'")
     assert "another cluster" in site.run("beta", "! mount /srv/vms 2>&1")
     site.corral("cluster stop --yes")

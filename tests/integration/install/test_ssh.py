@@ -96,6 +96,8 @@ def test_a_dry_run_prints_the_commands(cluster: Cluster) -> None:
 
 
 def test_disks_with_the_same_name_must_be_one_disk(cluster: Cluster) -> None:
+    """This call installs corral on alpha, which has not even a virtual environment."""
+    cluster.machines.provide_corral("beta", "gamma")
     other = cluster.directory / "other.img"
     with other.open("wb") as file:
         file.truncate(128 << 20)
@@ -174,6 +176,7 @@ def test_a_machine_that_was_installed_again_gets_its_place(cluster: Cluster) -> 
     here = cluster.machines
     remove = "rm -rf /etc/corral /var/lib/corral /opt/corral /etc/systemd/system/corrald.service; : > /etc/fstab"
     here.run("gamma", f"systemctl disable --now corrald; {remove}; systemctl daemon-reload")
+    here.provide_corral("gamma")
     done = cluster.init()
     assert done.returncode == 0, done.stderr
     assert "gamma: its files are lost" in done.stderr
@@ -197,6 +200,7 @@ def test_a_repeated_call_does_not_format_a_damaged_disk(cluster: Cluster) -> Non
 def test_a_machine_without_systemd_runs_the_command_of_the_unit(tmp_path: Path) -> None:
     machine = Machines(tmp_path, ["alpha"])
     try:
+        machine.provide_corral("alpha")
         command = (CORRAL, "init", "single", "--ssh=alpha", "--ssh-config", machine.config)
         done = machine.operator(*command, directory=tmp_path)
         assert done.returncode == 0, done.stderr

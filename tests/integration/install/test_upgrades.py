@@ -10,7 +10,7 @@ import subprocess
 import sys
 import time
 import zipfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from importlib import metadata
@@ -23,6 +23,7 @@ from corral.deploy.adapters.probe import PLUGIN
 from corral.deploy.adapters.wheels import Wheel
 from tests.integration import machines
 from tests.integration.machines import Machines
+from tests.support.forms import sized
 from tests.support.real.stories import until
 
 CORRAL = Path(sys.executable).with_name("corral")
@@ -31,6 +32,7 @@ POSTGRES = max(Path("/usr/lib/postgresql").glob("*/bin"), default=None)
 NAMES = ("alpha", "beta", "gamma")
 PLACE = "/srv/data"
 NEXT = "99.0.0"
+UPGRADED = ("gamma", "beta", *sized([], ["alpha"]))  # These machines get the version NEXT, in this order.
 
 pytestmark = [
     pytest.mark.slow,
@@ -53,8 +55,13 @@ with open("/run/rounds", "a", buffering=1) as rounds:
         os.fsync(file)
         open(f"{PLACE}/{{name}}.by-path", "w").close()
         print(file=rounds)
-        time.sleep(0.5)
+        time.sleep({sized(1.5, 0.5)})
 """
+
+
+def wait_for(condition: Callable[[], object], what: str) -> None:
+    """Each look starts programs on a machine, so a long pause follows it."""
+    until(lambda: condition() or time.sleep(1.5), what)
 
 
 class Cluster:
@@ -75,20 +82,19 @@ class Cluster:
 
     def copy(self, file: Path, name: str) -> str:
         """Copies a file to that machine, and returns its path there."""
-        copy = f"ssh -F {self.machines.config} {name} 'cat > /tmp/{file.name}' < {file}"
-        assert self.machines.operator("sh", "-c", copy).returncode == 0
+        self.machines.pipe(name, f"cat > /tmp/{file.name}", file.read_bytes())
         return f"/tmp/{file.name}"
 
     @contextmanager
-    def checking(self, name: str, options: str) -> Iterator[None]:
+    def checking(self, name: str, kind: str, argument: object = "") -> Iterator[None]:
         """Runs programs that check their data on that machine. None of them may get an error."""
-        command = f"/opt/corral/bin/python {self.copy(CHECKING, name)} /tmp/work {PLACE} --slowdown 6 {options}"
-        self.run(name, f"mkdir -m 755 /tmp/work; systemd-run --unit=checking -p KillMode=mixed {command}")
-        while self.state(name, "checking") == "active" and not self.run(name, "find /tmp/work -name ready"):
-            time.sleep(1)
+        unit, options = f"checking-{kind}", f"--slowdown {sized(20, 6)} --{kind} {argument}"
+        command = f"/opt/corral/bin/python {self.copy(CHECKING, name)} /tmp/{unit} {PLACE} {options}"
+        self.run(name, f"mkdir -m 755 /tmp/{unit}; systemd-run --unit={unit} -p KillMode=mixed {command}")
+        self.run(name, f"while systemctl is-active {unit} && ! test -e /tmp/{unit}/ready; do sleep 1; done")
         yield
-        self.run(name, "systemctl stop checking || true")
-        log = self.run(name, "journalctl --no-pager --output=cat --unit=checking")
+        self.run(name, f"systemctl stop {unit} || true")
+        log = self.run(name, f"journalctl --no-pager --output=cat --unit={unit}")
         print(name, log)
         assert "the longest write" in log, log
 
@@ -98,7 +104,7 @@ class Cluster:
     def goes_on(self, *names: str) -> None:
         """The writers complete further rounds, and have kept their locks."""
         for name, enough in [(name, self._rounds(name) + 2) for name in names]:
-            until(lambda name=name, enough=enough: self._rounds(name) >= enough, f"the writer of {name}")
+            wait_for(lambda name=name, enough=enough: self._rounds(name) >= enough, f"the writer of {name}")
             other = NAMES[NAMES.index(name) - 1]
             assert self.run(other, f"flock --nonblock {PLACE}/{name} true; echo $?") == "1\n"
 
@@ -114,10 +120,10 @@ class Cluster:
         return self.run(name, "/opt/corral/bin/python -c 'from corral.base.version import *; print(VERSION)'").strip()
 
     def wait_healthy(self) -> None:
-        until(lambda: self.run("alpha", "corral health || true").startswith("HEALTH_OK"), "a healthy cluster")
+        wait_for(lambda: self.run("alpha", "corral health || true").startswith("HEALTH_OK"), "a healthy cluster")
 
     def wait_mounted(self, name: str) -> None:
-        until(lambda: self.state(name, "srv-data.mount") == "active", f"the mount of {name}")
+        wait_for(lambda: self.state(name, "srv-data.mount") == "active", f"the mount of {name}")
         self.wait_healthy()
 
     def below(self, name: str) -> str:
@@ -157,7 +163,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     with machines.loop_device(directory / "disk.img", 1 << 30) as device:
         here = Machines(directory, NAMES, Path(device).name, managed=True)
         try:
-            here.provide_pip()
+            here.provide_corral(*NAMES)
             made = Cluster(directory, here)
             each = [f"--ssh={name}" for name in NAMES]
             done = made.corral("init", "home", *each, "--device", device, "--mount", PLACE, "--detect=5")
@@ -224,7 +230,7 @@ def test_the_mount_point_outlives_a_crash_of_corrald(cluster: Cluster) -> None:
     mount = cluster.run("beta", f"findmnt -no ID,MAJ:MIN {PLACE}")
     with cluster.quick_stop("beta"):
         cluster.run("beta", "systemctl kill --kill-whom=main --signal=KILL corrald")
-        until(lambda: cluster.state("beta", "writer") == "failed", "an error of the writer")
+        wait_for(lambda: cluster.state("beta", "writer") == "failed", "an error of the writer")
         cluster.run("beta", f"timeout 200 touch {PLACE}/back")
     assert cluster.run("beta", f"findmnt -no ID,MAJ:MIN {PLACE}") == mount
     assert cluster.groups("beta") == {"srv-data.mount"}
@@ -286,17 +292,19 @@ def test_a_node_whose_corrald_does_not_start_returns_without_the_command(cluster
 
 @pytest.mark.skipif(not POSTGRES or not shutil.which("qemu-system-x86_64"), reason="needs PostgreSQL and QEMU")
 def test_an_upgrade_takes_one_node_after_the_other_under_running_programs(cluster: Cluster) -> None:
-    """A guest runs on alpha, and a standby on gamma tries to lock its image. PostgreSQL runs on beta."""
+    """A guest runs on the last machine, and a standby on gamma tries to lock its image. PostgreSQL runs on beta."""
     with (
-        cluster.checking("beta", f"--postgres {POSTGRES}"),
-        cluster.checking("alpha", "--guest"),
-        cluster.checking("gamma", "--standby"),
+        cluster.checking("beta", "postgres", POSTGRES),
+        cluster.checking(UPGRADED[-1], "guest"),
+        cluster.checking("gamma", "standby"),
     ):
-        done = cluster.corral("upgrade", cluster.wheel("next"), *(f"--ssh={name}" for name in reversed(NAMES)))
+        done = cluster.corral("upgrade", cluster.wheel("next"), *(f"--ssh={name}" for name in UPGRADED))
         assert done.returncode == 0, done.stderr
-    assert done.stdout == "3 nodes upgraded\n"
+    assert done.stdout == sized(
+        "2 nodes upgraded\nnode 1 (alpha) was not named, and keeps its version\n", "3 nodes upgraded\n"
+    )
     steps = re.findall(rf"(\w+): (install|corrald runs again with version {NEXT}|{PLACE} has stayed)", done.stderr)
-    assert [name for name, _ in steps] == [name for name in reversed(NAMES) for _ in range(3)]
+    assert [name for name, _ in steps] == [name for name in UPGRADED for _ in range(3)]
     cluster.goes_on(*NAMES)
     assert "x-systemd.requires" not in cluster.run("gamma", "cat /etc/fstab")
     cluster.run("gamma", "systemctl reload corrald")
@@ -305,10 +313,13 @@ def test_an_upgrade_takes_one_node_after_the_other_under_running_programs(cluste
 
 def test_an_upgrade_changes_nothing_while_a_node_is_down(cluster: Cluster) -> None:
     cluster.run("gamma", "systemctl stop writer corrald")
+    stamp = "stat -c '%i %z' /opt/corral/bin/corrald"  # Each installation replaces this file.
+    before = cluster.run("alpha", stamp)
     done = cluster.corral("upgrade")
+    assert cluster.run("alpha", stamp) == before
     assert done.returncode == 1
     assert "gamma: its corrald does not answer" in done.stderr
-    assert cluster.installed("alpha") == NEXT
+    assert {cluster.installed(name) for name in UPGRADED} == {NEXT}
 
 
 def test_without_a_file_the_machines_get_the_version_of_the_command(cluster: Cluster) -> None:
