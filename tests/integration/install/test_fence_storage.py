@@ -14,7 +14,8 @@ import pytest
 import tomlkit
 
 from corral.api.fence import Device, DeviceUse, FenceConfig, Method, NodeFencing
-from corral.base.errors import FenceError
+from corral.asking import ask
+from corral.base.errors import ClusterError, FenceError
 from corral.base.ids import NodeId, NodeIncarnation
 from corral.base.time import from_seconds
 from corral.fence.events import AttemptDone, RunAttempt
@@ -22,6 +23,7 @@ from corral.localcluster.layout import free_port
 from corral.node.fencing.agents.service import FenceAgents
 from corral.node.fencing.agents.storage import StorageAccess
 from corral.real.world import RealWorld
+from tests.integration.commands import command
 from tests.integration.reservations import Storage, block_device, why_not_real
 from tests.support.archives import extract
 from tests.support.real.stories import until
@@ -162,9 +164,7 @@ class Cluster:
                 extract(archive, home / f"{node}")
 
     def corral(self, *arguments: str | Path) -> str:
-        done = subprocess.run([BIN / "corral", *arguments], capture_output=True, text=True, timeout=60, check=False)
-        assert done.returncode == 0, done.stderr
-        return done.stdout
+        return command(*map(str, arguments)).stdout
 
     def start(self, node: NodeId, deny: str = "") -> None:
         home = self.home / f"{node}"
@@ -202,9 +202,10 @@ class Cluster:
         return status
 
     def is_active(self, node: NodeId, members: list[NodeId]) -> bool:
-        asked = [BIN / "corral", "--socket", self.socket(node), "cman", "status", "--json"]
-        answer = subprocess.run(asked, capture_output=True, text=True, timeout=60, check=False).stdout
-        status = json.loads(answer) if answer else {}
+        try:
+            status = asyncio.run(ask(str(self.socket(node)), "cman.status"))
+        except ClusterError:
+            return False
         return bool(status.get("active") and status["members"] == members)
 
     def kill(self, node: NodeId) -> None:

@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from corral.localcluster.layout import free_port
+from tests.integration.commands import command
 from tests.support.real.stories import until
 
 BIN = Path(sys.executable).parent
@@ -25,7 +26,7 @@ SCRUB = "etc/systemd/system/corral-scrub"
 
 
 def corral(*arguments: str | Path) -> subprocess.CompletedProcess[str]:
-    return subprocess.run([BIN / "corral", *arguments], capture_output=True, text=True, timeout=60, check=False)
+    return command(*map(str, arguments), check=False)
 
 
 def unpack(archive: Path, machine: Path) -> int:
@@ -50,8 +51,8 @@ def machines(tmp_path: Path) -> Iterator[dict[int, Path]]:
         for n, root in roots.items():
             assert unpack(tmp_path / "home" / f"m{n}.tar.gz", root) == 0
             (root / "run/corral").mkdir(parents=True)
-            (command,) = re.findall("^ExecStart=(.*)$", (root / UNIT).read_text(), re.MULTILINE)
-            binary, *arguments = command.split()
+            (line,) = re.findall("^ExecStart=(.*)$", (root / UNIT).read_text(), re.MULTILINE)
+            binary, *arguments = line.split()
             here = [f"{root}{each}" if each.startswith("/") else each for each in arguments]
             with (root / "log").open("w") as log:
                 running.append(subprocess.Popen([binary, *here], stderr=log, env=environment))
@@ -90,9 +91,9 @@ def test_the_unpacked_machines_are_one_cluster(machines: dict[int, Path], tmp_pa
 def test_systemd_takes_the_unit(tmp_path: Path) -> None:
     assert corral("init", tmp_path / "home", "--node=127.0.0.1", "--prefix", BIN.parent).returncode == 0
     assert unpack(tmp_path / "home" / "node1.tar.gz", tmp_path / "m") == 0
-    for name in (UNIT, METRICS, WEB, NOTIFY, GUESTS, f"{SCRUB}.service", f"{SCRUB}.timer"):
-        checked = subprocess.run(
-            ["systemd-analyze", "verify", tmp_path / "m" / name], capture_output=True, text=True, check=False
-        )
+    names = (UNIT, METRICS, WEB, NOTIFY, GUESTS, f"{SCRUB}.service", f"{SCRUB}.timer")
+    verify = ["systemd-analyze", "verify", *(tmp_path / "m" / name for name in names)]
+    checked = subprocess.run(verify, capture_output=True, text=True, check=False)
+    for name in names:
         assert Path(name).name not in checked.stderr, checked.stderr
-        assert checked.returncode == 0, checked.stderr
+    assert checked.returncode == 0, checked.stderr

@@ -46,12 +46,16 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Local]:
         LocalCluster(made.layout, made.layout.load(), lambda _: None).abandon()
 
 
+@pytest.fixture(scope="module")
+def helpers(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    directory = tmp_path_factory.mktemp("sbin")
+    command("install-mount-helper", f"--directory={directory}", f"--resource-agents={directory}")
+    return directory
+
+
 @pytest.fixture
-def run(cluster: Local, tmp_path: Path) -> Iterator[Run]:
+def run(cluster: Local, helpers: Path, tmp_path: Path) -> Iterator[Run]:
     """Runs a script that must succeed, and returns its output. A mount that it leaves is ended."""
-    helpers = tmp_path / "sbin"
-    helpers.mkdir()
-    command("install-mount-helper", f"--directory={helpers}", f"--resource-agents={helpers}")
     state = cluster.layout.node(1).state
     names = {"HELPERS": helpers, "DISK": cluster.layout.disk, "SOCKET": cluster.socket(1), "STATE": state}
     names |= {"PYTHON": sys.executable, "PROBE": probe.__file__}
@@ -72,13 +76,12 @@ def run(cluster: Local, tmp_path: Path) -> Iterator[Run]:
     processes.end(filter(None, map(processes.read_pid_file, state.glob("mount*.pid"))))
 
 
-@pytest.fixture
-def without_quorum(cluster: Local) -> Iterator[None]:
-    """Stops nodes 2 and 3. If they were paused, one could be fenced and start again before the other is paused."""
+@pytest.fixture(scope="module")
+def without_quorum(cluster: Local) -> None:
+    """Stops nodes 2 and 3 for the last two tests. If they were paused, one could be fenced and start again before the
+    other is paused."""
     for node in "23":
         command("node", "stop", node, cluster.dir)
-    yield
-    command("up", cluster.dir)
 
 
 def test_only_the_last_unmount_of_a_filesystem_waits_for_its_end(run: Run, tmp_path: Path) -> None:

@@ -16,6 +16,7 @@ from tests.integration.commands import command
 from tests.integration.fuse_support import Server, mountpoint_in
 from tests.integration.localdisk import loop_device
 from tests.support import proxmox
+from tests.support.real.stories import give_up
 
 PLUGIN = Path(corral.__file__).parent / "deploy/CorralPlugin.pm"
 CORRAL = Path(sys.executable).with_name("corral")
@@ -83,7 +84,7 @@ def cluster(tmp_path_factory):
     directory = tmp_path_factory.mktemp("pve") / "c"
     command("up", "--nodes=2", "--mount", "--size=128M", "--detect=3", f"--dir={directory}")
     yield Host(directory, 1), Host(directory, 2)
-    command("down", f"--dir={directory}")
+    give_up(directory)
 
 
 @pytest.fixture
