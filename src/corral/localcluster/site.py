@@ -14,10 +14,11 @@ from corral.config.schema import ClusterConfig, NodeConfig
 from corral.deploy.nodelist import NewNode, Wanted, named
 from corral.deploy.reach.hosts import Failures, NoSuchMachine
 from corral.deploy.shares import Share
-from corral.deploy.steps.requests import Place, Step
+from corral.deploy.steps.requests import Leave, Place, Step
 from corral.ipc.answers import MEMBERSHIP
 from corral.localcluster.cluster import LocalCluster
 from corral.localcluster.layout import free_port
+from corral.mount import processes
 
 T = TypeVar("T")
 
@@ -80,7 +81,11 @@ class LocalHost(Place):
         self._node = node
 
     def perform(self, step: Step[T]) -> T:
-        return step.run(self)
+        corrald = self._cluster.corrald(self._node)
+        result = step.run(self)
+        if isinstance(step, Leave) and corrald is not None:  # It closes its socket before its process ends.
+            processes.wait_gone([corrald], processes.END_SECONDS)
+        return result
 
     def mount(self, share: Share) -> None:
         for mounts in self._cluster.mounts_of(self._node):

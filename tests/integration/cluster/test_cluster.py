@@ -148,6 +148,14 @@ def test_a_value_outlives_the_orderly_stop_of_the_node_that_manages_it(local: Lo
         keeper.unlock()
 
 
+def test_a_stop_of_the_cluster_returns_after_its_processes_have_ended(local: Local) -> None:
+    """Otherwise the next command takes a corrald without a socket for a running one."""
+    corralds = [processes.read_pid_file(local.layout.node(node).pid) for node in (1, 2, 3)]
+    command("cluster", "stop", "--yes", local.dir)
+    assert not any(map(processes.is_alive, corralds))
+    assert "is stopped" in command("cluster", "stop", "--yes", local.dir).stdout
+
+
 def test_up_is_idempotent_and_down_leaves_nothing(local: Local) -> None:
     command("up", "--nodes=3", local.dir)
     assert "has 3 nodes, not 2" in command("up", "--nodes=2", local.dir, check=False).stderr

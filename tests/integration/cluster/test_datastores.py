@@ -204,6 +204,7 @@ def test_a_stopped_datastore_is_repaired_and_a_dead_one_keeps_no_other(local, tm
 def test_each_command_is_killed_at_each_step_and_continued(local, tmp_path):
     def killed(*words: str) -> str:
         done = subprocess.run([*KILLED, *words, local.dir], capture_output=True, text=True, timeout=400)
+        print(done.stderr)
         assert done.stderr.count("killed after") >= 2, done.stderr
         return done.stdout or done.stderr
 
