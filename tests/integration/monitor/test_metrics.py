@@ -97,12 +97,18 @@ def test_alerts_fire_when_a_node_is_killed(local: Local, monitor: Monitor) -> No
     command("node", "kill", "3", local.dir)
     expected = {"CorralDown", "CorralNodeMissing", "CorralNodeFenced"}
     until(lambda: expected <= monitor.firing(), f"the alerts {expected}")
-    assert monitor.query(f'corral_up{{instance="127.0.0.1:{monitor.ports[3]}"}} == 0')
-    empty = []
-    for panel in json.loads(command("metrics", "dashboard").stdout)["panels"]:
-        for target in panel.get("targets", ()):
-            expression = target["expr"].replace("$instance", ".*").replace("$__rate_interval", "1m")
-            if not monitor.query(expression):
-                empty.append(panel["title"])
+    until(lambda: monitor.query(f'corral_up{{instance="127.0.0.1:{monitor.ports[3]}"}} == 0'), "node 3 to be down")
+    expressions = [
+        (panel["title"], target["expr"].replace("$instance", ".*").replace("$__rate_interval", "1m"))
+        for panel in json.loads(command("metrics", "dashboard").stdout)["panels"]
+        for target in panel.get("targets", ())
+    ]
     of_mounts = ["Mounts", "Free space", "Busy files", "Operations", *["Data of programs"] * 2, "Journal in use"]
-    assert empty == of_mounts  # nothing is mounted
+
+    def only_mounts_lack_data() -> bool:
+        """A scrape that is late on a busy machine empties the panels until the next one."""
+        empty = [title for title, expression in expressions if not monitor.query(expression)]
+        print("empty:", empty)
+        return empty == of_mounts
+
+    until(only_mounts_lack_data, "data in all panels but those of mounts")
