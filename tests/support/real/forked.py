@@ -7,7 +7,6 @@ on its command line in /proc use a new Python instead.
 import atexit
 import functools
 import gc
-import importlib
 import json
 import os
 import signal
@@ -78,8 +77,8 @@ def _answer(request: bytes, caller: int, output: int, errors: int) -> None:
 
 
 def _serve() -> None:
-    for module in COMMANDS.values():
-        importlib.import_module(f"corral.cli.{module}")
+    for name in COMMANDS:
+        main.get_command(None, name)
     gc.freeze()
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)
     requests = socket.socket(fileno=0)
