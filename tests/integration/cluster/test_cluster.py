@@ -36,7 +36,8 @@ def test_a_member_is_fenced_on_request_and_may_come_back(local: Local, asked: in
     before, earlier = local.status(victim)["incarnation"], fences(local, 2)
     command("--socket", local.socket(asked), "fence", "node", str(victim), "--reason=it hangs")
     local.wait(asked, sorted({1, 2, 3} - {victim}))
-    assert [fact for fact in fences(local, 2) if fact not in earlier] == [(victim, before, "killed")]
+    added = until(lambda: [fact for fact in fences(local, 2) if fact not in earlier], "node 2 to know of the fence")
+    assert added == [(victim, before, "killed")]
     logged = json.loads(command("--socket", local.socket(asked), "cman", "history", "--json").stdout)
     fields = {entry["code"]: entry["fields"] for entry in logged}
     assert fields["fence.expelled"]["node"] == victim

@@ -13,7 +13,7 @@ from corral.localcluster.cluster import LocalCluster
 from tests.integration.commands import CORRAL, Local, command
 from tests.integration.pages import run_page
 from tests.support.forms import sized
-from tests.support.real.stories import give_up
+from tests.support.real.stories import give_up, until
 
 pytestmark = pytest.mark.slow
 
@@ -39,7 +39,14 @@ def config(local: Local, *words: str, status: int = 0) -> str:
 
 
 def failed_checks(local: Local) -> list[dict]:
-    return json.loads(command("--socket", local.socket(2), "health", "--json", check=False).stdout)["checks"]
+    """Waits until the nodes have resumed after a change, and have checked their fence agents and their file."""
+
+    def settled() -> dict | None:
+        verdict = json.loads(command("--socket", local.socket(2), "health", "--json", check=False).stdout)
+        print(verdict)  # shown if the test fails
+        return verdict if all(check["code"] == "CONFIG_NOT_APPLIED" for check in verdict["checks"]) else None
+
+    return until(settled, "the end of all other failed checks")["checks"]
 
 
 def edit_file(local: Local, pattern: str, replacement: str) -> str:

@@ -60,6 +60,15 @@ def listed(local: Local) -> dict[str, dict]:
     }
 
 
+def wait_listed(local: Local, name: str, hosts: int) -> dict[str, dict]:
+    """The list leaves out a mount that takes more than half a second for its report."""
+    return until(lambda: len((found := listed(local))[name]["hosts"]) == hosts and found, f"{name} on {hosts} hosts")
+
+
+def wait_health(local: Local, text: str) -> str:
+    return until(lambda: text in (shown := command("health", local.dir, check=False).stdout) and shown, repr(text))
+
+
 def place(local: Local, node: int, name: str = "vms") -> Path:
     return local.directory / f"node{node}/mnt-{name}"
 
@@ -81,7 +90,7 @@ def test_a_datastore_is_added_grown_stopped_and_removed_while_hosts_come_and_go(
     assert "has grown from 128 MiB to 256 MiB" in command("datastore", "grow", "vms", local.dir).stdout
     command("config", "set", "poll=false", local.dir)
     command("config", "rollback", "0", local.dir)
-    assert len(listed(local)["vms"]["hosts"]) == 4
+    wait_listed(local, "vms", 4)
 
     with (place(local, 2) / "greeting").open():
         assert re.search("node2: .* is in use by", refusal(local, "datastore", "remove", "vms", "--yes"))
@@ -149,18 +158,18 @@ def test_a_datastore_that_cannot_be_mounted_or_is_frozen_is_named(local, tmp_pat
     lun = image(tmp_path / "lun.img")
     command("datastore", "add", lun, "--name", "vms", local.dir)
     command("gfs", "freeze", str(place(local, 1)))
-    until(lambda: "FILESYSTEM_FROZEN" in command("health", local.dir, check=False).stdout, "the freeze")
+    wait_health(local, "FILESYSTEM_FROZEN")
     assert "repeat the command after the thaw" in refusal(local, "datastore", "grow", "vms")
     command("gfs", "thaw", str(place(local, 1)))
     command("gfs", "umount", str(place(local, 2)))
-    health = command("health", local.dir, check=False).stdout
+    health = wait_health(local, "MOUNT_MISSING")
     assert re.search(r"MOUNT_MISSING: the datastore vms .*node2/mnt-vms.*\n.*: corral datastore start vms", health)
     assert "is missing" not in health
     os.rename(lun, away := f"{lun}.away")
-    assert f"its device {lun} is missing" in command("health", local.dir, check=False).stdout
+    wait_health(local, f"its device {lun} is missing")
     os.rename(away, lun)
     command("cluster", "start", local.dir)
-    command("health", local.dir)
+    until(lambda: command("health", local.dir, check=False).returncode == 0, "a healthy cluster")
 
 
 @on_several_hosts
@@ -171,7 +180,7 @@ def test_a_stopped_datastore_is_repaired_and_a_dead_one_keeps_no_other(local, tm
     (place(local, 1) / "greeting").write_text("hello")
     with (place(local, 2) / "greeting").open():
         assert "is in use by" in refusal(local, "datastore", "stop", "vms")
-    assert len(listed(local)["vms"]["hosts"]) == HOSTS
+    wait_listed(local, "vms", HOSTS)
     with open(luns["vms"], "r+b") as file:
         file.write(bytes(512) + b"LABELONE")
     until(lambda: "another program has written" in command("health", local.dir, check=False).stdout, "GFS-146")
@@ -247,7 +256,7 @@ def test_of_two_operators_with_one_lun_at_most_one_succeeds(local, tmp_path):
         for name in ("one", "two")
     }
     (winner,) = (name for name, process in adding.items() if process.wait(120) == 0)
-    assert {name: len(each["hosts"]) for name, each in listed(local).items()} == {winner: HOSTS}
+    assert list(wait_listed(local, winner, HOSTS)) == [winner]
 
 
 @on_several_hosts
@@ -266,19 +275,19 @@ def test_the_tools_show_the_space_and_the_latency_of_images(local, tmp_path):
     with subprocess.Popen(arguments, executable=os.path.realpath(sys.executable), stdout=subprocess.PIPE) as guest:
         try:
             guest.stdout.readline()
-            found = listed(local)["vms"]
+            found = wait_listed(local, "vms", HOSTS)["vms"]
             assert (found["images"], found["shared"], found["provisioned"]) == (4, 16 << 20, (24 << 20) + (1 << 40))
 
             def images():
-                return json.loads(command("top", "--once", "--json", local.dir).stdout)["images"]
+                rows = json.loads(command("top", "--once", "--json", local.dir).stdout)["images"]
+                return [each["guest"] for each in rows] == ["web,shop"] and rows[0]["latency"] and rows
 
-            until(lambda: [each["guest"] for each in images()] == ["web,shop"], "the name of the guest")
-            (row,) = images()
+            (row,) = until(images, "the name and the latency of the guest")
             assert (row["node"], row["name"], row["writes"]) == ("node2", "/web.raw", 0)
             assert row["reads"] > 0
             assert 0 < row["latency"] <= row["latency_p99"] < 10
             command("node", "restart", "1", local.dir)
-            assert listed(local)["vms"]["shared"] == 16 << 20
+            assert wait_listed(local, "vms", HOSTS)["vms"]["shared"] == 16 << 20
             command("--socket", local.socket(2), "metrics", "--textfile", str(tmp_path / "metrics"))
         finally:
             guest.kill()
@@ -291,4 +300,4 @@ def test_the_tools_show_the_space_and_the_latency_of_images(local, tmp_path):
     assert "mail.raw" not in metrics, "ACCESS-6"
     command("gfs", "quota", "on", str(home))
     command("gfs", "quota", "set", "--directory", str(home / "private"), "--size", "8500K")
-    until(lambda: "QUOTA_NEARLY_FULL" in command("health", local.dir, check=False).stdout, "the warning", 120)
+    wait_health(local, "QUOTA_NEARLY_FULL")

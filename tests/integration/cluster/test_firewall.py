@@ -12,7 +12,7 @@ from corral.base.errors import ClusterError
 from corral.ipc.log import HISTORY
 from tests.integration.commands import command
 from tests.support.real.netns import Network
-from tests.support.real.stories import Mounted
+from tests.support.real.stories import Mounted, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.fuse, pytest.mark.netns]
 
@@ -69,7 +69,7 @@ def mounted(network, tmp_path_factory):
 def test_the_rules_of_the_guide_are_enough(mounted):
     (mounted.mount(1) / "note").write_text("through the firewall")
     assert (mounted.mount(3) / "note").read_text() == "through the firewall"
-    assert json.loads(corral(mounted, 2, "health", "--json"))["checks"] == []
+    until(lambda: json.loads(corral(mounted, 2, "health", "--json"))["checks"] == [], "a healthy cluster")
 
 
 @pytest.mark.parametrize(

@@ -18,7 +18,7 @@ __all__ = ["clusters", "local"]  # fixtures
 
 pytestmark = pytest.mark.slow
 
-two_nodes = up("--nodes=2")
+two_nodes = up("--nodes=2", "--detect=5")
 two_mounts = up("--nodes=2", "--mount", "--size=128M", "--detect=10")
 
 FILE_LOCK = """
@@ -126,11 +126,11 @@ def test_a_lost_quorum_is_the_cause(local: Local) -> None:
 def test_a_file_lock_of_another_node_is_named(local: Local, programs: Programs) -> None:
     paths = [local.layout.node(node).mount / "x" for node in (1, 2)]
     paths[0].write_text("x")
-    for kind in ("lockf", "flock"):
+    for kind, words in (("lockf", "record lock (fcntl)"), ("flock", "flock")):
         holder = programs.start(FILE_LOCK, paths[0], kind)
         assert line(holder) == "locked"
         waiter = programs.start(FILE_LOCK, paths[1], kind)
-        (step,) = explain(local, 2, paths[1])
+        (step,) = explain(local, 2, paths[1], about=words)  # Before that, its open() may wait.
         if kind == "lockf":
             assert (step["kind"], step["pid"], step["node"]) == ("file", waiter.pid, 2)
             assert step["held_by"] == {
@@ -145,7 +145,7 @@ def test_a_file_lock_of_another_node_is_named(local: Local, programs: Programs) 
             assert (step["kind"], step["blockers"][0]["node"]) == ("lock", 1)
             assert (step["pid"], step["blockers"][0]["pid"]) == (waiter.pid, holder.pid)
             assert "flock" in step["text"]
-            call, behind = explain(local, 2, waiter.pid)
+            call, behind = explain(local, 2, waiter.pid, steps_min=2)
             assert (call["kind"], behind["kind"], behind["blockers"][0]["node"]) == ("flock", "lock", 1)
             assert str(paths[1]) in call["text"]
         holder.kill()

@@ -99,11 +99,11 @@ def test_the_stopped_mount_is_the_cause_and_not_the_one_that_waits_for_it(local:
     stalled = pid_of_mount(local, 3)
     with stopped(stalled):
         remover = programs.start("import os, sys; os.unlink(sys.argv[1])", two / "reports/old")
-        explained(local, 2, remover.pid, when=bool)
+        explained(local, 2, remover.pid, when=lambda steps: any(step.get("path") == "/reports/old" for step in steps))
         reader = programs.start("import os, sys; os.listdir(sys.argv[1])", one / "reports")
         for node, *target in ((1, reader.pid), (3,), (2, "node1"), (1, one / "reports")):
             first, second, end, *rest = explained(
-                local, node, *target, when=lambda steps: steps[0]["pid"] == reader.pid
+                local, node, *target, when=lambda steps: len(steps) >= 3 and steps[0]["pid"] == reader.pid
             )
             assert (first["pid"], first["path"], first["blockers"][0]["node"]) == (reader.pid, "/reports", 2)
             assert (second["pid"], second["path"], second["blockers"][0]["node"]) == (remover.pid, "/reports/old", 3)
@@ -134,6 +134,7 @@ def test_a_chain_of_three_kinds_of_locks_ends_at_the_stopped_program(local: Loca
     assert all(step["program"].startswith("python") for step in steps)
     assert causes(steps) == {("holder", 3, last.pid)}
     with stopped(last.pid):
+        os.waitid(os.P_PID, last.pid, os.WSTOPPED)  # It stops only when it gets a processor.
         shown = command("--socket", local.socket(2), "explain").stdout.splitlines()
     assert len(shown) == 4
     assert "a file lock (flock) on /\\x1b[2Jb\\n in filesystem home" in shown[2]
@@ -147,6 +148,5 @@ def test_an_flock_is_held_by_the_process_that_has_inherited_it(local: Local, pro
     heir = programs.start(HEIR, two / "job")
     assert line(heir) == "has"
     programs.start(TAKER, "flock", one / "job")
-    (step,) = explained(local, 3, one / "job", when=bool)
-    assert causes([step]) == {("holder", 2, heir.pid)}
+    (step,) = explained(local, 3, one / "job", when=lambda steps: causes(steps) == {("holder", 2, heir.pid)})
     assert "took it and passed the descriptor on" in step["text"]

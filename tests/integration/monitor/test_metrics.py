@@ -89,6 +89,7 @@ def monitor(local: Local, tmp_path: Path) -> Iterator[Monitor]:
 
 
 @pytest.mark.skipif(shutil.which("prometheus") is None, reason="needs Debian's prometheus")
+@pytest.mark.parametrize("local", [["--nodes=3", "--detect=2"]], indirect=True)
 def test_alerts_fire_when_a_node_is_killed(local: Local, monitor: Monitor) -> None:
     with sync.connect(local.socket(1)) as cluster, cluster.lockspace("orders").lock("a"):
         until(lambda: monitor.query('corral_locks_held{lockspace="orders"} == 1'), "the lock in the metrics")

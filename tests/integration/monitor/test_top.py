@@ -164,8 +164,10 @@ def once(local: Local, node: int, *arguments: str) -> dict[str, Any]:
 
 
 def at_work(local: Local) -> dict[str, Any] | None:
-    """The output of node 1, if two of three programs have waited for the lock at each moment."""
+    """The output of node 1, if no answer was late, and two of three programs have waited at each moment."""
     shown = once(local, 1, "--filter=invoice")
+    if shown["notes"]:
+        return None
     rates = [(lock["requests"], lock["waited"]) for lock in shown["locks"]]
     return shown if any(5 < requests < 250 and 0.5 < waited < 3 for requests, waited in rates) else None
 
@@ -175,6 +177,7 @@ def sorted_by_waits(local: Local) -> list[str] | None:
     return table if len(table) > 3 and table[3].startswith("invoice-42") else None
 
 
+@up("--nodes=3", "--detect=2")
 def test_every_node_shows_what_all_nodes_do_and_goes_on_after_a_restart(local: Local) -> None:
     load = [
         subprocess.Popen([sys.executable, "-c", LOAD, local.socket(node)], stdout=subprocess.PIPE, text=True)
@@ -189,7 +192,7 @@ def test_every_node_shows_what_all_nodes_do_and_goes_on_after_a_restart(local: L
         shown = until(lambda: at_work(local), "usual rates")  # in another second the machine may have been busy
         (lock,) = shown["locks"]
         assert (lock["name"], lock["space"], lock["mode"]) == ("invoice-42", "orders", "EX")
-        assert (len(shown["members"]), shown["quorate"], shown["notes"]) == (3, True, [])
+        assert (len(shown["members"]), shown["quorate"]) == (3, True)
         table = until(lambda: sorted_by_waits(local), "the lock for which programs wait to be the first")
         assert any(line.startswith(r"only \x1b[31m here") for line in table)
         assert following.stdout is not None
