@@ -14,6 +14,7 @@ import pytest
 import corral
 from corral.base.errors import ClusterError
 from corral.fuse.ioctl import growing
+from corral.real.proc.procfs import descriptors_of
 from tests.released import stored
 from tests.released.mixed import NODES, Cluster, cluster_of
 from tests.released.version import BEFORE_0_2, FIRST, PRESENT, Release
@@ -146,6 +147,8 @@ def test_explain_names_the_old_node_of_a_holder_and_claims_no_more(cluster: Clus
     with (cluster.mount(OLD) / "job").open("w") as held:
         fcntl.flock(held, fcntl.LOCK_EX)
         waiter = subprocess.Popen(["flock", cluster.mount(2) / "job", "true"])
+        # Its open can wait too, with another explanation.
+        until(lambda: any(path.endswith("/job") for _, path in descriptors_of(waiter.pid)), "flock to open the file")
         found = until(document, "the wait to be explained")
         PRESENT.json("explain", accept=(0, 1), CORRAL_SOCKET=cluster.socket(OLD))
     assert waiter.wait() == 0

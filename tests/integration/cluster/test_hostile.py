@@ -287,15 +287,15 @@ def test_a_cluster_of_another_name_or_uuid_is_not_joined(cluster: LocalCluster, 
     ("arguments", "status", "said"),
     [
         ("up --nodes 2 --dir {new} --detect nan", 3, "detect is 0.1 to 120 seconds"),
-        ("up --nodes 2 --dir /etc", 1, "not empty and has no cluster"),
+        ("up --nodes 2 --dir {occupied}", 1, "not empty and has no cluster"),
         ("gfs mkfs {new} --table aé:b --size 64M", 1, "CLUSTER:NAME"),
         ("gfs mkfs {new} --table a:b --size 1K", 1, "at least 16 MiB"),
         ("gfs mkfs {new} --table a:b --size 12X", 2, "is not a size"),
         ("gfs mkfs /dev/null --table a:b --yes", 1, "neither a block device nor an image"),
         ("gfs fsck /dev/null", 1, "neither a block device nor an image"),
-        ("gfs fsck /etc/passwd", 1, "is this the right device?"),
+        ("gfs fsck {text}", 1, "is this the right device?"),
         ("gfs mount {new} {new}", 1, "no corrald answers"),
-        ("--socket /etc/passwd cman status", 1, "no corrald answers"),
+        ("--socket {text} cman status", 1, "no corrald answers"),
         ("--socket {socket} fence ack 3", 1, "node 3"),
         ("node kill 9 --dir {dir}", 3, "its nodes are 1 (node1), 2 (node2), 3 (node3)"),
         ("status --dir {new}", 1, "there is no cluster"),
@@ -305,7 +305,9 @@ def test_the_command_line_answers_with_a_sentence(
     cluster: LocalCluster, tmp_path: Path, arguments: str, status: int, said: str
 ) -> None:
     names = {"new": tmp_path / "new", "socket": cluster.files(1).socket, "dir": cluster.layout.root}
-    argv = ["--socket=/nonexistent/socket", *arguments.format(**names).split()]
+    names |= {"occupied": tmp_path, "text": tmp_path / "text"}
+    names["text"].write_text("This is no filesystem.\n" * 50)
+    argv = [f"--socket={tmp_path / 'missing'}", *arguments.format(**names).split()]
     done = command(*argv, check=False)
     assert said in done.stderr
     assert "Traceback" not in done.stderr

@@ -39,7 +39,7 @@ TIMEOUT = 60.0
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     """Nodes 1 and 2 of three; node 3 has left in order."""
     layout = Layout(tmp_path_factory.mktemp("member") / "c")
-    made = LocalCluster(layout, make(layout, 3), lambda _: None)
+    made = LocalCluster(layout, make(layout, 3, detect=2), lambda _: None)  # none of them fails
     try:
         made.up()
         made.stop(3)

@@ -63,6 +63,17 @@ def recoveries(mounted: Mounted) -> list[object]:
     return [mounted.status(1)["epoch"], [(group["name"], group["round"]) for group in mounted.ask(1, "groups")]]
 
 
+def completed_recoveries(mounted: Mounted) -> list[object]:
+    """Waits for the round of recovery that follows a change of the links."""
+
+    def all_run() -> bool:
+        states = [mounted.status(node) for node in NODES]
+        return all(each["active"] and not each["waits_for"] and each["epoch"] == states[0]["epoch"] for each in states)
+
+    until(all_run, "the services of all nodes to run in one view")
+    return recoveries(mounted)
+
+
 def longest_pause(work: Work, since: int) -> float:
     times = sorted(at for each in work.writers.acknowledged.at.values() for at in each)
     return max(later - earlier for earlier, later in pairwise(times) if later > since) / 1e9
@@ -73,7 +84,7 @@ def test_links_are_added_cut_and_removed_under_load(mounted: Mounted, network: N
         shown = [corral(mounted, line) for line in ADD]
         assert "10.0.1.3:7400" in shown[1]
         work.goes_on(*NODES)
-        before, since = recoveries(mounted), max(each[-1] for each in work.writers.acknowledged.at.values())
+        before, since = completed_recoveries(mounted), max(each[-1] for each in work.writers.acknowledged.at.values())
         network.lose("eth0")
         until(lambda: used(mounted) == {1}, "all nodes to use link 1")
         work.writers.read_for(DETECT)
@@ -90,7 +101,7 @@ def test_links_are_added_cut_and_removed_under_load(mounted: Mounted, network: N
         corral(mounted, *REMOVE)
         work.goes_on(*NODES)
 
-        before = recoveries(mounted)
+        before = completed_recoveries(mounted)
         network.lose("eth0")
         network.lose("eth1", 10)
         work.writers.read_for(5 * DETECT)
@@ -100,7 +111,7 @@ def test_links_are_added_cut_and_removed_under_load(mounted: Mounted, network: N
 
         corral(mounted, "corral link add node1=fd00:1::1 node2=fd00:1::2 node3=fd00:1::3")
         work.goes_on(*NODES)
-        before = recoveries(mounted)
+        before = completed_recoveries(mounted)
         network.lose("eth1")
         until(lambda: used(mounted) == {1}, "all nodes to use IPv6")
         work.writers.read_for(DETECT)

@@ -8,6 +8,7 @@ import pytest
 import corral
 from tests.integration.commands import command
 from tests.integration.localdisk import local_cluster
+from tests.support.real.stories import until
 
 pytestmark = pytest.mark.slow
 
@@ -31,7 +32,14 @@ def test_a_witness_only_votes_and_standby_is_maintenance(tmp_path):
         steps = json.loads(command("cman", "what-if", here, "--json", "kill 3, start 3, isolate 1").stdout)["steps"]
         assert [(each["go_on"], each["fenced"]) for each in steps[1:]] == [([1, 2], []), ([1, 2, 3], []), ([2, 3], [1])]
         command("node", "standby", "2", here)
-        assert command("health", here).stdout.splitlines() == [
+
+        def healthy():
+            """A round of recovery follows the change."""
+            done = command("health", here, check=False)
+            print(done.stdout, done.stderr)
+            return done.returncode == 0 and done.stdout
+
+        assert until(healthy, "a healthy cluster").splitlines() == [
             "HEALTH_OK",
             "[maintenance] node 2 is on standby; `corral node resume 2` ends that",
         ]
