@@ -12,6 +12,7 @@ from corral.deploy.changing import change
 from corral.ipc.answers import MOUNTS
 from corral.mount import images
 from tests.integration.commands import Local, command, local
+from tests.support.real.stories import until
 
 __all__ = ["local"]  # a fixture
 
@@ -42,8 +43,11 @@ def test_a_refusal_is_reported_and_a_stopped_datastore_outlasts_a_restart(local:
     before = lun.read_bytes()
     assert "another cluster" in mount()
     assert lun.read_bytes() == before
-    assert [(each.state, OTHER in each.reason) for each in answer_to(MOUNTS, socket)] == [("missing", True)]
-    assert OTHER in local.layout.node(1).log.read_text()
+    until(
+        lambda: [(each.state, OTHER in each.reason) for each in answer_to(MOUNTS, socket)] == [("missing", True)],
+        "corrald to report the refusal",
+    )
+    until(lambda: OTHER in local.layout.node(1).log.read_text(), "the refusal in the log")
 
     images.set_cluster(lun, config.uuid)
     assert not mount()

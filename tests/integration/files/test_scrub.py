@@ -28,7 +28,7 @@ def test_a_scrub_names_damage_has_a_held_file_rewritten_and_informs_health(tmp_p
         return command("health", here, check=False).stdout
 
     try:
-        command("up", "--nodes=2", "--mount", "--size=128M", here)
+        command("up", "--nodes=2", "--detect=2", "--mount", "--size=128M", here)
         until(lambda: "was never scrubbed" in health(), "the state of the scrub")
         assert "SCRUB" not in health()
         for name in ("image", ODD):
@@ -44,7 +44,7 @@ def test_a_scrub_names_damage_has_a_held_file_rewritten_and_informs_health(tmp_p
         assert f"rewritten: {two}/image: block {held}: " in done.stdout
         assert f"damaged: {two}/a\\n\\x1b[2J\\xff: block {lost}: " in done.stdout
         until(lambda: "1 damaged block, 1 rewritten block" in health(), "the result in health")
-        assert "FILESYSTEM_DAMAGED" in health()
+        until(lambda: "FILESYSTEM_DAMAGED" in health(), "the damage in health")
         (finding,) = json.loads(command("gfs", "scrub", str(one), "--json", check=False).stdout)["findings"]
         assert (finding["path"], finding["block"], finding["verdict"]) == (str(one / ODD), lost, "damaged")
         assert "is skipped" in command("gfs", "scrub", "--due", str(two)).stdout

@@ -23,6 +23,7 @@ from corral.mount import processes
 from tests.integration.commands import Local, command
 from tests.integration.localdisk import local_cluster
 from tests.support.forms import sized
+from tests.support.real.stories import until
 
 pytestmark = pytest.mark.slow
 
@@ -50,8 +51,8 @@ def local(shared: Local) -> Local:
 def test_who_holds_and_who_waits_is_seen_from_outside_and_what_the_dead_left_is_purged(calm: Local) -> None:
     """This test comes first, because it compares the list of all lockspaces."""
 
-    def asked(name: str, *options: str) -> "subprocess.CompletedProcess[str]":
-        return command("--socket", calm.socket(1), "dlm", "query", "seen", name, *options, check=False)
+    def asked(name: str, *options: str, node: int = 1) -> "subprocess.CompletedProcess[str]":
+        return command("--socket", calm.socket(node), "dlm", "query", "seen", name, *options, check=False)
 
     async def story() -> None:
         async with corral.connect(calm.socket(2)) as two, asyncio.timeout(60):
@@ -74,7 +75,8 @@ def test_who_holds_and_who_waits_is_seen_from_outside_and_what_the_dead_left_is_
             await (await waiting).unlock()
 
     asyncio.run(story())
-    assert "EX 0-9" in asked("part").stdout, "its client is gone, it stays"
+    for node in (2, 1):  # When node 2 answers, it has seen the end of its client, which the purge needs.
+        assert "EX 0-9" in asked("part", node=node).stdout, "its client is gone, it stays"
     command("--socket", calm.socket(1), "dlm", "purge", "seen", "--node", "2")
     nobody = asked("part")
     deadline = time.monotonic() + 60
@@ -132,7 +134,8 @@ def test_a_lock_that_threads_keep_goes_to_another_node_and_ends_in_good_order(ca
 
 def test_a_program_sees_its_host_and_is_missed_when_its_status_is_not_renewed(local: Local) -> None:
     with sync.connect(local.socket(1)) as one, sync.connect(local.socket(2)) as two:
-        assert one.host() == corral.HostState(has_lease=True, isolated=0, proofs=("killed",), standby=False)
+        healthy = corral.HostState(has_lease=True, isolated=0, proofs=("killed",), standby=False)
+        until(lambda: one.host() == healthy, "the lease of node 1")
         assert {each.state for each in one.mounts()} <= {"working"}
         with closing(one.mount_changes()) as changes:
             assert next(changes) == one.mounts()
@@ -144,8 +147,9 @@ def test_a_program_sees_its_host_and_is_missed_when_its_status_is_not_renewed(lo
             two.set_status("backup", b"", valid=0)
         command("report", local.dir, "--output", str(local.layout.root / "report.tar.gz"))
         command("node", "restart", "2", local.dir)
-        assert one.statuses("backup") == {2: corral.ProgramStatus(b"", is_fresh=False)}
-        assert "the status backup on node 2" in command("health", local.dir, check=False).stdout
+        recalled = until(lambda: one.statuses("backup"), "node 2 to read the notes of its earlier corrald")
+        assert recalled == {2: corral.ProgramStatus(b"", is_fresh=False)}
+        until(lambda: "the status backup on node 2" in command("health", local.dir, check=False).stdout, "the warning")
         two.set_status("backup", None)
         assert one.statuses("backup") == {}
         one.fence(3)
@@ -182,7 +186,10 @@ def test_an_operator_releases_the_lockspace_of_programs_that_have_ended(calm: Lo
         assert used.returncode == 1
         assert "locks of clients of this node" in used.stderr
         assert held.valid
-    done = release("--value-size", "64")
+    done = until(
+        lambda: "has locks of" not in (tried := release("--value-size", "64")).stderr and tried,
+        "the end of the lock, for which the close of its client does not wait",
+    )
     assert (done.returncode, done.stderr) == (0, "")
     assert "no program has opened" in release().stderr
 
