@@ -189,6 +189,7 @@ class Certificates:
 
         if edit(self.config) is not self.config:
             self.config = changing.change(self._socket, edit, "drop the authorities that no node uses")
+            self._wait_followed(states)
 
     # -- revoke
 
