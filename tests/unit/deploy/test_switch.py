@@ -102,6 +102,8 @@ def test_a_datastore_that_has_died_before_the_restart_is_no_failed_start(host: H
     with subprocess.Popen([sys.executable, "-c", GUARDIAN, json.dumps(dead)], stdin=subprocess.PIPE):
         assert switch.wait_until(lambda: switch.waiting_mounts(host.socket), 60)
         assert host.upgrade("two") == ("done", "it runs again\n")
+        late = switch.Worker(Path(f"{host.prefix}.upgrade"), -1)
+        assert late.watch(None) == "", "a worker that has never seen the former corrald"
         assert host.upgrade("crashing") == ("returned", "corrald has ended: planted")
 
 

@@ -231,7 +231,7 @@ class Worker:
         self.prefix = Path(self.order.prefix)
         self.former = Path(f"{self.prefix}.former")  # It has the depth of the prefix, because of relative links.
         self.daemon = next((Daemon(**saved) for saved in records(place / "daemon")), Daemon(0, "", [], "", []))
-        self.dead: set[str] = set()  # These mount points have failed under the former version.
+        self.dead = set(records(place / "dead"))  # These mount points have failed under the former version.
 
     @property
     def phase(self) -> str:
@@ -352,6 +352,8 @@ class Worker:
         """Copies an installation that starts, unless only the present copy has the version that corrald runs."""
         is_unfinished = bool(self.phase) and self.is_old_daemon
         self.daemon = self.find_daemon()
+        self.dead.clear()
+        (self.place / "dead").unlink(missing_ok=True)
         (self.place / "daemon").write_text(json.dumps(self.daemon._asdict()))
         is_better = self.is_running_version(self.prefix) or not self.is_running_version(self.former)
         if not is_unfinished and is_better and (self.prefix / "pyvenv.cfg").exists() and self.starts():
@@ -501,6 +503,9 @@ class Worker:
     def restart(self) -> None:
         """The former version asks for the restart, and judges its result."""
         self.report("note", "restart corrald")
+        self.waiting()  # corrald may have ended at the next look, and then every failure counts.
+        with suppress(OSError):
+            (self.place / "dead").write_text("\n".join(map(json.dumps, self.dead)))
         self.enter("restarting")
         (self.place / "output").unlink(missing_ok=True)
         with (self.place / "output").open("w+", errors="replace") as output:
