@@ -335,11 +335,7 @@ async def _run_incarnation(
     if systemd.is_notified():
         reporting = node.world.spawn(report(node, restart, lock_socket if lock_service else None), "report to systemd")
     try:
-        ended = await asyncio.shield(node.ended)
-        return ended._replace(
-            again=ended.again or node.departure.restarts,
-            stopped=node.departure.has_begun and not node.departure.restarts,
-        )
+        return node.departure.as_asked(await asyncio.shield(node.ended))
     except asyncio.CancelledError:
         return (await _stop(node, restart))._replace(again=False, stopped=True)
     finally:

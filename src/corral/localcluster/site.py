@@ -83,8 +83,9 @@ class LocalHost(Place):
     def perform(self, step: Step[T]) -> T:
         corrald = self._cluster.corrald(self._node)
         result = step.run(self)
-        if isinstance(step, Leave) and corrald is not None:  # It closes its socket before its process ends.
-            processes.wait_gone([corrald], processes.END_SECONDS)
+        # It closes its socket before its process ends, and has none between two incarnations.
+        if isinstance(step, Leave) and corrald is not None and processes.wait_gone([corrald], processes.END_SECONDS):
+            self.stop()
         return result
 
     def mount(self, share: Share) -> None:

@@ -7,7 +7,7 @@ from corral.cman.events import (
     Left,
 )
 from corral.node.membership.stateless import announce, leave_without_state
-from corral.node.parts import NodeParts
+from corral.node.parts import NodeExit, NodeParts
 
 
 @final
@@ -53,6 +53,14 @@ class Departure:
         else:
             wait = max(node.agreement.links.engine.echoes_end(), node.world.now())
             node.world.call_at(wait, node.agreement.services_stopped)
+
+    def as_asked(self, ended: NodeExit) -> NodeExit:
+        """A request to leave decides whether the node starts again, also if the others have left it out meanwhile."""
+        if not self.has_begun:
+            return ended
+        is_cut_short = ended.again and not self.restarts
+        reason = "this node lost its membership while it left the cluster" if is_cut_short else ended.reason
+        return NodeExit(reason, again=self.restarts, clean=ended.clean, stopped=not self.restarts)
 
     async def announce_failure(self, reason: str) -> None:
         """Lets the other nodes know that the coming leave is no wish of an operator."""

@@ -19,6 +19,7 @@ from corral.ipc.control import WITHDRAWN, MountRequest, ParticipantKind
 from corral.ipc.restart import WaitingMount, WaitKind
 from corral.node.answers.causes import cause_of_node
 from corral.node.answers.condition import config_digests
+from corral.node.parts import NodeExit
 from corral.node.supervision.hostmounts import Expected, KernelMount, MountTables, Place
 from corral.participant.endpoint import native_endpoint
 from corral.participant.lockspace import NativeLockspace
@@ -383,6 +384,16 @@ async def test_members_know_whether_an_absent_node_was_stopped_or_has_failed(clu
     third.running("corrald").kill()
     await cluster.passes(2)
     assert await cluster.absences(1) == await cluster.absences(2) == [(3, False, True)]
+
+
+@story
+async def test_a_node_that_is_left_out_while_it_leaves_does_not_start_again(cluster):
+    node, left_out = cluster.oracle.nodes[3], NodeExit("it was left out", again=True)
+    assert node.departure.as_asked(left_out) == left_out
+    cluster.sim.machines["n3"].running("corrald").spawn(node.leave(), "leave")
+    await cluster.passes(1)
+    ended = node.departure.as_asked(left_out)
+    assert (ended.again, ended.clean, ended.stopped) == (False, False, True)
 
 
 @story
