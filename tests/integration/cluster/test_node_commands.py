@@ -16,7 +16,7 @@ from corral.localcluster.cluster import LocalCluster
 from corral.localcluster.site import LocalHost, LocalNewcomer, LocalSite
 from tests.integration.commands import CORRAL, Local, command, local  # noqa: F401
 from tests.integration.pages import run_page
-from tests.support.real.stories import give_up, until
+from tests.support.real.stories import give_up
 
 pytestmark = [pytest.mark.slow, pytest.mark.fuse]
 
@@ -164,8 +164,7 @@ def test_a_dead_node_is_removed_only_after_its_fence(local):  # noqa: F811
     by_hand = manual_fencing([1, 2, 3])
     changing.change(local.socket(1), lambda config: replace(config, fence=by_hand), "fence by hand")
     command("node", "kill", "3", local.dir)
-    until(lambda: "corral fence ack 3" in local.status(1).get("waits_for", ""), "node 1 to wait for the operator")
-    done = command("node", "remove", "3", "--timeout=1", local.dir, check=False)
+    done = command("node", "remove", "3", "--timeout=10", local.dir, check=False)
     assert (done.returncode, local.layout.load().node_ids) == (1, (1, 2, 3))
     assert "corral fence ack 3" in done.stderr
     command("--socket", local.socket(1), "fence", "ack", "3")

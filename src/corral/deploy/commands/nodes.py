@@ -333,6 +333,14 @@ class Nodes:
                 self._tell(f"the earlier machine of node {label} is not there any more, so nothing is stopped")
             else:
                 self._tell(*lines_of(error)[:1])
+
+        def leaves() -> Wait | None:
+            status = self._status()
+            return (node, f"node {label} to leave") if node in status.members else why_inactive(status)
+
+        if host is not None and is_member and not host.is_running():  # The others have not noticed its crash yet.
+            wait_until(leaves, self._tell, self._seconds)
+            is_member = False
         if host is not None and is_member and not force:
             _refuse_users(host, label)
         self._change(lambda now: nodelist.leaving(now, node), f"prepare the removal of node {label}")
@@ -343,11 +351,6 @@ class Nodes:
         if host is not None:
             self._tell(f"node {label}: stop corrald")
             host.stop()
-
-        def leaves() -> Wait | None:
-            status = self._status()
-            return (node, f"node {label} to leave") if node in status.members else why_inactive(status)
-
         wait_until(leaves, self._tell, self._seconds)
         return host
 
