@@ -293,6 +293,7 @@ def test_a_cluster_of_another_name_or_uuid_is_not_joined(cluster: LocalCluster, 
         ("gfs mkfs {new} --table a:b --size 12X", 2, "is not a size"),
         ("gfs mkfs /dev/null --table a:b --yes", 1, "neither a block device nor an image"),
         ("gfs fsck /dev/null", 1, "neither a block device nor an image"),
+        ("gfs fsck {pipe}", 1, "neither a block device nor an image"),
         ("gfs fsck {text}", 1, "is this the right device?"),
         ("gfs mount {new} {new}", 1, "no corrald answers"),
         ("--socket {text} cman status", 1, "no corrald answers"),
@@ -305,7 +306,8 @@ def test_the_command_line_answers_with_a_sentence(
     cluster: LocalCluster, tmp_path: Path, arguments: str, status: int, said: str
 ) -> None:
     names = {"new": tmp_path / "new", "socket": cluster.files(1).socket, "dir": cluster.layout.root}
-    names |= {"occupied": tmp_path, "text": tmp_path / "text"}
+    names |= {"occupied": tmp_path, "text": tmp_path / "text", "pipe": tmp_path / "pipe"}
+    os.mkfifo(names["pipe"])
     names["text"].write_text("This is no filesystem.\n" * 50)
     argv = [f"--socket={tmp_path / 'missing'}", *arguments.format(**names).split()]
     done = command(*argv, check=False)

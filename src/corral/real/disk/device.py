@@ -442,6 +442,8 @@ def _open(path: str, *, shared: bool, alone: bool, read_only: bool) -> _Opened:
     """Runs in a thread, because each of these calls may wait for the device or a file server."""
     flags = (os.O_RDONLY if read_only else os.O_RDWR) | os.O_CLOEXEC
     try:
+        if stat.S_ISFIFO(os.stat(path).st_mode):  # Its open would wait for a writer.
+            raise OSError(errno.ENOTBLK, "it is a pipe, and neither a block device nor an image file")
         fd = os.open(path, flags | os.O_DIRECT)
         direct = True
     except OSError as error:
