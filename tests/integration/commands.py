@@ -81,7 +81,7 @@ def local(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Local]:
     """An indirect parameter replaces the options of `corral up`."""
     cluster = Local(tmp_path / "c")
     try:
-        command("up", *getattr(request, "param", ["--nodes=3"]), cluster.dir)
+        command("up", *getattr(request, "param", ["--nodes=3", "--detect=1.5"]), cluster.dir)
         yield cluster
     finally:
         config = cluster.layout.load()

@@ -52,7 +52,7 @@ def clusters(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clusters]:
 def local(clusters: Clusters, request: pytest.FixtureRequest) -> Iterator[Local]:
     """`up` replaces the options of `corral up`. The cluster of a failed test serves no other."""
     failed = request.session.testsfailed
-    yield clusters.up(*getattr(request, "param", ["--nodes=3"]))
+    yield clusters.up(*getattr(request, "param", ["--nodes=3", "--detect=1.5"]))
     if request.session.testsfailed > failed:
         clusters.end()
 

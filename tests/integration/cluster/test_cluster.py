@@ -181,7 +181,7 @@ def test_down_lets_the_nodes_wait_for_their_leases_at_the_same_time(local: Local
 
 def test_of_two_nodes_either_continues_alone(tmp_path: Path) -> None:
     pair = Local(tmp_path / "pair")
-    command("up", "--nodes=2", pair.dir)
+    command("up", "--nodes=2", "--detect=1.5", pair.dir)
     try:
         for lost, left in ((1, 2), (2, 1)):
             command("node", "kill", str(lost), pair.dir)

@@ -58,7 +58,7 @@ def mounted(network, tmp_path_factory):
         nodes = tuple(replace(entry, address=network.address(entry.id)) for entry in config.nodes)
         return replace(config, nodes=nodes, ports=16)
 
-    mounted = Mounted(tmp_path_factory.mktemp("firewall") / "c", change=apart, enter=network.enter)
+    mounted = Mounted(tmp_path_factory.mktemp("firewall") / "c", detect=2, change=apart, enter=network.enter)
     try:
         mounted.restore()
         yield mounted

@@ -68,6 +68,7 @@ def local(tmp_path_factory):
             stack.callback(program.kill)
             assert program.stdout.readline() == b"ready\n"
         until(lambda: b"in lockspace" in run("--socket", cluster.socket(2), "explain"), "the second program to wait")
+        until(lambda: b"has waited" in run("--socket", cluster.socket(2), "cman", "history"), "the note of a long wait")
         yield cluster
 
 

@@ -70,10 +70,9 @@ def test_writers_wait_readers_go_on_and_the_copy_is_clean(layout: Layout, tmp_pa
     assert killed.wait(60)
     socket = f"--socket={layout.node(2).socket}"
     origin = f"freeze {frozen['id']}, begun at"
-    assert origin in command(socket, "status").stdout
-    assert "FILESYSTEM_FROZEN" in command(socket, "health", check=False).stdout
-    explained = command(socket, "explain").stdout
-    assert f"pid {appender.pid}" in explained
+    until(lambda: origin in command(socket, "status").stdout, "the freeze in the status")
+    until(lambda: "FILESYSTEM_FROZEN" in command(socket, "health", check=False).stdout, "the freeze in health")
+    explained = until(lambda: f"pid {appender.pid}" in (text := command(socket, "explain").stdout) and text, "the wait")
     assert origin in explained.splitlines()[-1]
     copy = tmp_path / "copy.img"
     shutil.copyfile(image, copy)

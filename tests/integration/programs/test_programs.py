@@ -37,7 +37,7 @@ def calm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Local]:
 
 @pytest.fixture(scope="module")
 def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Local]:
-    with local_cluster(tmp_path_factory.mktemp("shared") / "c", nodes=3) as layout:
+    with local_cluster(tmp_path_factory.mktemp("shared") / "c", "--detect=1.5", nodes=3) as layout:
         yield Local(layout.root)
 
 

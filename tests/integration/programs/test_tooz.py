@@ -36,7 +36,7 @@ SKIPPED = {
 
 @pytest.fixture(scope="module")
 def layout(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Layout]:
-    with local_cluster(tmp_path_factory.mktemp("tooz") / "c", nodes=3) as layout:
+    with local_cluster(tmp_path_factory.mktemp("tooz") / "c", "--detect=1.5", nodes=3) as layout:
         yield layout
 
 

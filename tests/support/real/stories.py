@@ -186,6 +186,7 @@ class Work:
     def goes_on(self, *nodes: int) -> None:
         """Both applications of each of these nodes have completed new work."""
         names = [f"n{node}{kind}" for node in nodes for kind in "cl"]
+        self.writers.read_for(0.01)  # The pipes still have earlier acknowledgements.
         before = {name: len(self.writers.acknowledged.at.get(name, [])) for name in names}
         end = time.monotonic() + TIMEOUT
         while missing := [name for name in names if len(self.writers.acknowledged.at.get(name, [])) <= before[name]]:
