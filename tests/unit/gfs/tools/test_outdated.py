@@ -231,6 +231,47 @@ def test_a_replacement_in_the_blocks_of_the_removed_file_does_not_get_its_name()
     assert files.get(f"/lost+found/#{number}") == content, "GFS-106"
 
 
+def test_files_of_other_sizes_in_the_blocks_of_removed_files_do_not_get_their_names() -> None:
+    m, damage = before_replacement(4 * BLOCK, has_old_name=True)
+    for blocks in (1, 5):
+        m.touch(f"d/new{blocks}")
+    for name in ("old", "sound"):
+        m.rm(f"d/{name}")
+    m.remount()
+    for blocks in (1, 5):
+        m.write(f"d/new{blocks}", b"B" * blocks * BLOCK)
+    m.forget()
+    files = m.repaired(damage)[1]
+    assert b"B" not in files.get("/d/old", b"") + files.get("/d/sound", b""), "GFS-144"
+    assert {b"B" * BLOCK, b"B" * 5 * BLOCK} <= set(files.values()), "GFS-106"
+
+
+def test_an_old_name_of_an_erased_dinode_hides_no_replacement() -> None:
+    m, damage = before_replacement(5)
+    damage |= {m.number("d"): m.block(m.number("d")), m.number("d/old"): fmt.ZERO_BLOCK}
+    m.write("d/new", b"BBBBB")
+    m.rm("d/old")
+    m.forget()
+    assert b"BBBBB" in m.repaired(damage)[1].values(), "GFS-106"
+
+
+def test_a_removed_file_leaves_the_room_that_the_repair_needs() -> None:
+    m = Lun()
+    m.mkdir("d")
+    m.remount()
+    old = {m.number("d"): m.block(m.number("d"))}
+    for path, letter in (("d/kept", b"K"), ("removed", b"R")):
+        m.write(path, letter * 100 * BLOCK)
+    m.remount()
+    fill(m, "ballast")
+    m.remount()
+    m.rm("removed")
+    m.forget()
+    report, files = m.repaired(old)
+    assert b"K" * 100 * BLOCK in files.values()
+    assert any("no room to keep it" in each.message for each in report.findings)
+
+
 def test_a_lost_directory_brings_back_no_file_that_cannot_be_a_replacement() -> None:
     m = Lun()
     m.mkdir("d")

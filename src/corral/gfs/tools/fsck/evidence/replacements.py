@@ -2,7 +2,8 @@
 
 A bitmap may have lost a write that removed one file and created another of the same size, its *replacement*. No total
 changes by that. If their directory is lost too, a narrow search finds only the removed file. The lost write has changed
-the state of both dinodes, so they lie in the same group.
+the state of both dinodes, so they lie in the same group. If the directory has lost the same write, it still names the
+removed file, whose dinode is erased.
 
 A file that was created and removed again can look exactly like a replacement. So a replacement gets no name, and only
 blocks that no other file has.
@@ -18,7 +19,7 @@ from typing import Final, final
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.format import DINODE_STATE, FREE, USED, BlockDamaged
 from corral.gfs.tools.fsck.blocks import generation_of
-from corral.gfs.tools.fsck.claims import Range, merged, overlaps
+from corral.gfs.tools.fsck.claims import Claims, Range, merged
 from corral.gfs.tools.fsck.conflicts import claimants
 from corral.gfs.tools.fsck.evidence.history import History
 from corral.gfs.tools.fsck.groups import Groups
@@ -30,6 +31,7 @@ from corral.gfs.tools.fsck.survey import Survey
 from corral.gfs.tools.fsck.walk import Walk
 
 _ANY_SIZE: Final = 0
+_RESERVE: Final = 16  # These blocks stay free for the repair itself, and so does one for each name in lost+found.
 _UNCONFIRMED: Final = "names are lost, so only the bitmaps show which files existed; check that none is missing"
 
 
@@ -42,15 +44,16 @@ class Replacements:
         self._survey: Final = survey
         self._groups: Final = groups
         self._history: Final = history
-        self._named: Final = {each.entry.number for each in survey.missing} | survey.system_places
-        self._has_lost_directory: Final = any(each.entry.type == DIRECTORY for each in survey.missing)
+        self._named: Final = {each.entry.number for each in survey.missing}
+        self._lost_directories: Final = {each.entry.number for each in survey.missing if each.entry.type == DIRECTORY}
         self._files: Final[list[tuple[int, int]]] = []  # This has the ctime and the dinode of each one.
+        self._witnesses: Final[list[tuple[int, int]]] = []  # These are all unrecorded files, of any size.
 
     async def search(self, found: Found, orphans: bytearray, is_empty: Callable[[int, int], bool]) -> None:
         """Reads the free blocks of each trusted group that records a dinode without a current name."""
         survey = self._survey
         nameless = await self._nameless(orphans)
-        if nameless or self._has_lost_directory:
+        if orphans or self._lost_directories or not all(map(self._named.issuperset, nameless.values())):
             survey.findings.add_unnamed("lost names", 0, _UNCONFIRMED)
         numbers = set(await unclaimed_dinodes(survey, sorted(nameless), is_empty))
         numbers.update(number for number in found.dinodes if not survey.is_entered(number))
@@ -66,6 +69,8 @@ class Replacements:
                 is_file = head["nlink"] and head["mode"] >> 12 != DIRECTORY and not head["flags"] & fmt.SYSTEM
                 sizes = births[index].keys() & {head["blocks"], _ANY_SIZE}
                 has_match = any(head["btime_ns"] >= births[index][size] for size in sizes)
+                if is_file:
+                    self._witnesses.append((head["ctime_ns"], number))
                 if is_file and has_match and not await self._was_removed(number, head["formal"]):
                     self._files.append((head["ctime_ns"], number))
 
@@ -90,9 +95,17 @@ class Replacements:
         nameless: dict[int, list[int]] = {}
         in_lost_and_found = (name_at(orphans, at).number for at in offsets(orphans))
         for number in sorted([*in_lost_and_found, *survey.with_old_names, *survey.given_up]):
-            if number not in self._named and await groups.state(number) == DINODE_STATE and groups.trusts(number):
+            if number in survey.system_places or await groups.state(number) != DINODE_STATE:
+                continue
+            if groups.trusts(number) and (number not in self._named or await self._is_erased_file(number)):
                 nameless.setdefault(survey.claims.index_of(number), []).append(number)
         return nameless
+
+    async def _is_erased_file(self, number: int) -> bool:
+        blocks = self._survey.blocks
+        if number in self._lost_directories or number in blocks.unreadable:
+            return False
+        return await blocks.device.read(number) == fmt.ZERO_BLOCK
 
     async def _earliest_births(self, numbers: list[int]) -> dict[int, int]:
         """Maps each size of these inodes, in blocks, to the earliest birth of an inode of that size. A lost dinode may
@@ -112,17 +125,34 @@ class Replacements:
         extents = [*parts.tree.items, *((0, at, 1) for at in (parts.inode.number, *parts.meta))]
         return merged([each for extent in extents for each in self._survey.taken(extent, parts.family)])
 
+    def _unshared(self, parts: Parts) -> int:
+        """Returns how many blocks of a file no entered clone has too."""
+        count = 1 + len(parts.meta)
+        for first, end in merged([range_of(extent) for extent in parts.tree.items]):
+            pieces = self._survey.shared.divide(first, end - first)
+            count += sum(high - low for low, high, is_shared in pieces if not is_shared)
+        return count
+
     async def contradict_a_file(self) -> bool:
-        """Returns whether a replacement has used a block of an entered file after the last change of that file. That
-        file is then removed or outdated, so a wide search is needed."""
+        """Returns whether an unrecorded file has used a block of an entered file after the last change of that file.
+        That file is then removed or outdated, so a wide search is needed."""
         uses: list[tuple[int, list[Range]]] = []
-        for time_ns, number in self._files:
+        for time_ns, number in self._witnesses:
             with suppress(BlockDamaged):
                 uses.append((time_ns, self._taken(await self._survey.reader.parts(number))))
         if contested := merged([each for _, taken in uses for each in taken]):
+            owners: list[tuple[int, list[Range]]] = []
             async for parts, extents in claimants(self._survey, contested):
-                later = merged([each for time_ns, taken in uses if time_ns > parts.inode.ctime_ns for each in taken])
-                if any(overlaps(*range_of(extent), later) for extent in extents):
+                number = parts.inode.number
+                restored = [(number, number + 1)] if number in self._survey.blocks.proposed else []
+                owners.append((parts.inode.ctime_ns, [*restored, *map(range_of, extents)]))
+            later = Claims(self._survey.claims.groups)
+            uses.sort()
+            for time_ns, ranges in sorted(owners, reverse=True):
+                while uses and uses[-1][0] > time_ns:
+                    for first, end in uses.pop()[1]:
+                        later.mark(first, end - first, USED)
+                if not all(later.is_free(first, end - first) for first, end in ranges):
                     return True
         return False
 
@@ -130,6 +160,7 @@ class Replacements:
         """Enters the undamaged replacements, newest first, and adds their entries to `orphans`. The claims then exceed
         the totals, which can hide another loss, so the report warns (GFS-145)."""
         survey = self._survey
+        room = self._groups.claimed().free - _RESERVE - len(list(offsets(orphans))) if self._files else 0
         for _, number in sorted(self._files, reverse=True):
             try:
                 parts = await survey.reader.parts(number)
@@ -138,8 +169,10 @@ class Replacements:
             if self._taken(parts):
                 continue  # A later file has reused its blocks, so it was removed.
             message = f"inode {number} is recorded as free: either its file was removed, or the bitmap is outdated"
-            survey.findings.add_unnamed("bitmap", number, message)
-            if not parts.is_torn and parts.attributes_lost is None:
+            needed = self._unshared(parts) + 1
+            survey.findings.add_unnamed("bitmap", number, message + "; there is no room to keep it" * (needed > room))
+            if not parts.is_torn and parts.attributes_lost is None and needed <= room:
+                room -= needed
                 await walk.enter_parts(parts)
                 survey.replacements.add(number)
                 await disarm(survey.blocks, number, only_unmarked=False)
