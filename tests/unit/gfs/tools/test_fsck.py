@@ -5,6 +5,7 @@ from contextlib import suppress
 from itertools import islice
 
 import pytest
+from msgspec.structs import replace
 
 from corral.gfs.cache.inode import Inode
 from corral.gfs.cache.system import read_system_inode
@@ -13,6 +14,7 @@ from corral.gfs.disk.device import Device
 from corral.gfs.disk.superblock import MountRefused
 from corral.gfs.journal.replay import JournalDamaged, scan
 from corral.gfs.locking.glock import INODE, Glock
+from tests.support.gfs.aged import fill
 from tests.support.gfs.mounted import Mounted
 
 BLOCK = fmt.BLOCK
@@ -83,6 +85,18 @@ def test_a_lost_superblock_is_found_in_its_copy(m: Mounted) -> None:
     m.mount()  # mounting works from the copy
     m.run(m.fs.destroy())
     repaired(m)
+
+
+def test_a_copy_of_the_superblock_with_too_many_journals_prevents_no_repair(m: Mounted) -> None:
+    right = m.volume.superblock
+    m.mount()
+    fill(m, "ballast")
+    m.run(m.fs.destroy())
+    m.disk.content[right.copy_1 * BLOCK :] = replace(right, journals=32).image(right.copy_1)
+    assert m.check(repair=True).repaired
+    assert m.check().clean
+    m.mount()
+    assert m.volume.superblock.journals == right.journals
 
 
 def test_without_any_superblock_it_is_refused(m: Mounted) -> None:

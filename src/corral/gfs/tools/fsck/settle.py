@@ -53,6 +53,8 @@ class Settlement:
         survey.progress("counts", 0, 1)
         if survey.superblock.compatible & fmt.DAMAGED:
             survey.findings.add("superblock", fmt.SUPERBLOCK_AT, "a mount has marked the filesystem as damaged")
+        if journals.missing:
+            system.drop_unnamed_slots(groups.claimed().free, journals.longest)
         space = Space(survey, groups, system)
         builder = Builder(survey, space)
         restoration = Restoration(survey, system, space, builder)

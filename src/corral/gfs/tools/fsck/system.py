@@ -76,6 +76,18 @@ class System:
             if name not in self.names:
                 self.problems.append((superblock.master, f"{name.decode()} cannot be found"))
 
+    def drop_unnamed_slots(self, free: int, length: int) -> None:
+        """Gives up the last slots if only a superblock counts them, and `free` blocks cannot hold their journals of
+        this length. One wrong copy of the superblock would otherwise prevent the whole repair."""
+        survey = self._survey
+        counted = kept = survey.superblock.journals
+        while self.directories and kept > 1 and not any(kind + b"%d" % (kept - 1) in self.names for kind in OF_SLOTS):
+            kept -= 1
+        if (counted - kept) * (length + len(OF_SLOTS)) > free:
+            message = f"only {kept} of its {counted} journals exist, and there is no room for the others"
+            survey.findings.add("superblock", fmt.SUPERBLOCK_AT, message)
+            survey.superblock = msgspec.structs.replace(survey.superblock, journals=kept)
+
     async def planned_root(self) -> int:
         """Returns the formal number that mkfs has given to the root directory, or 0."""
         plan = await self._plan()
