@@ -177,6 +177,11 @@ class NodeParts:
         view = self.view
         member = None if view is None else next((m for m in view.members if m.node == node), None)
         if member is not None and node != self.node and not self.agreement.membership.can_spare(member):
+            if silent := [each for each in self.agreement.membership.not_voting() if each != node]:
+                raise ClusterError(
+                    f"without node {self.names.label(node)} there is no quorum, because node "
+                    f"{self.names.label(silent[0])} does not vote yet. If it has just started, try again in a moment"
+                )
             raise ClusterError(
                 f"without node {self.names.label(node)} there is no quorum, so no node could fence it: add a node "
                 "first. To test the fencing of two nodes, cut the power or the network of one"
