@@ -65,6 +65,10 @@ class Local:
             return False
         return state["members"] == members and state["active"]
 
+    def wait_votes(self) -> None:
+        """A node that has started after a crash or a restart has no vote for one lease, which no status shows."""
+        time.sleep(self.layout.load().detect_ns / 1e9)
+
     def kill_mount(self, node: int) -> None:
         """Kills the process of a mount and its guardian, so that the mount stays dead."""
         Mounts(self.layout).kill(node)

@@ -24,8 +24,10 @@ class Clusters:
         if LONG or self._made_as is None or self._made_as != self._shape(options):
             self.end()
             self._local = Local(self._directories.mktemp("local") / "c")
-        self._made_as = None
-        command("up", *options, self._local.dir)
+        is_reused, self._made_as = self._made_as is not None, None
+        done = command("up", *options, self._local.dir)
+        if is_reused and "started corrald" in done.stdout + done.stderr:
+            self._local.wait_votes()
         self._made_as = self._shape(options)
         return self._local
 

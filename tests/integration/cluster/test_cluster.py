@@ -32,6 +32,7 @@ def fences(local: Local, node: int) -> list[tuple[int, int, str]]:
 @pytest.mark.parametrize("asked", [1, 3])
 def test_a_member_is_fenced_on_request_and_may_come_back(local: Local, asked: int) -> None:
     """Node 1 coordinates, so it gets the request to leave a node out, whichever node received the command."""
+    local.wait_votes()
     victim = {1: 3, 3: 1}[asked]
     before, earlier = local.status(victim)["incarnation"], fences(local, 2)
     command("--socket", local.socket(asked), "fence", "node", str(victim), "--reason=it hangs")
@@ -47,6 +48,7 @@ def test_a_member_is_fenced_on_request_and_may_come_back(local: Local, asked: in
 
 
 def test_a_paused_corrald_is_left_out_and_killed(local: Local) -> None:
+    local.wait_votes()
     command("node", "pause", "2", local.dir)
     local.wait(1, [1, 3])
     end = time.monotonic() + 60

@@ -73,7 +73,7 @@ def test_the_rules_of_the_guide_are_enough(mounted):
 
 
 @pytest.mark.parametrize(
-    ("verdict", "error"), [("drop", "no answer within 1 s"), ("reject with tcp reset", "connection refused")]
+    ("verdict", "error"), [("drop", "no answer within 2 s"), ("reject with tcp reset", "connection refused")]
 )
 def test_a_mount_behind_a_closed_port_names_it_and_begins_no_round(mounted, network, verdict, error):
     mounted.cluster.mounts.unmount(3)

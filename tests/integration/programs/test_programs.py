@@ -45,6 +45,7 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Local]:
 def local(shared: Local) -> Local:
     """Three nodes that a test may kill. The next test starts them again."""
     shared.start(1, 2, 3)
+    shared.wait_votes()
     return shared
 
 
@@ -152,6 +153,7 @@ def test_a_program_sees_its_host_and_is_missed_when_its_status_is_not_renewed(lo
         until(lambda: "the status backup on node 2" in command("health", local.dir, check=False).stdout, "the warning")
         two.set_status("backup", None)
         assert one.statuses("backup") == {}
+        local.wait_votes()
         one.fence(3)
         assert [(each.node, each.proof) for each in one.fences()][-1:] == [(3, "killed")]
 
