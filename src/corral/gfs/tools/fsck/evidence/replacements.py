@@ -93,19 +93,12 @@ class Replacements:
         """Returns the dinodes that a trusted bitmap records and that no current name confirms, by their group."""
         survey, groups = self._survey, self._groups
         nameless: dict[int, list[int]] = {}
+        others = survey.system_places | self._lost_directories
         in_lost_and_found = (name_at(orphans, at).number for at in offsets(orphans))
         for number in sorted([*in_lost_and_found, *survey.with_old_names, *survey.given_up]):
-            if number in survey.system_places or await groups.state(number) != DINODE_STATE:
-                continue
-            if groups.trusts(number) and (number not in self._named or await self._is_erased_file(number)):
+            if number not in others and await groups.state(number) == DINODE_STATE and groups.trusts(number):
                 nameless.setdefault(survey.claims.index_of(number), []).append(number)
         return nameless
-
-    async def _is_erased_file(self, number: int) -> bool:
-        blocks = self._survey.blocks
-        if number in self._lost_directories or number in blocks.unreadable:
-            return False
-        return await blocks.device.read(number) == fmt.ZERO_BLOCK
 
     async def _earliest_births(self, numbers: list[int]) -> dict[int, int]:
         """Maps each size of these inodes, in blocks, to the earliest birth of an inode of that size. A lost dinode may
