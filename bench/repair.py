@@ -275,8 +275,9 @@ def search(_directory: Path) -> None:
         m.run(m.disk.discard(number * BLOCK, BLOCK))
     began = time.process_time()
     m.run(fsck.check(m.world, m.disk, progress=lambda stage, _, total: totals.update({stage: total})))
-    searched = totals["unclaimed blocks"] * BLOCK / (1 << 30)
-    print(f"search: {searched:.2f} GiB of 10 TiB of free space; the check needs {time.process_time() - began:.0f} s")
+    in_groups = totals.get("groups with nameless files", 0) * m.volume.superblock.rgrp_blocks
+    searched = (totals["unclaimed blocks"] + in_groups) * BLOCK / (1 << 30)
+    print(f"search: at most {searched:.2f} GiB of 10 TiB free; the check needs {time.process_time() - began:.0f} s")
 
 
 def aged(_directory: Path, images: int = 4, extents: int = 150_000) -> None:

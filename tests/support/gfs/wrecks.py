@@ -29,6 +29,7 @@ from corral.gfs.tools import dump
 from corral.gfs.tools.fsck import check as fsck
 from corral.gfs.tools.fsck import verify
 from corral.gfs.tools.fsck.blocks import generation_of, number_of, owner_of
+from corral.gfs.tools.fsck.evidence.replacements import Replacements
 from corral.gfs.tools.fsck.locate import Choice
 from corral.gfs.tools.fsck.replay import OF_THE_RING
 from tests.support.gfs.aged import SECRET, STORED, Aged, File, aged, contents, fill, owned, stored
@@ -453,6 +454,8 @@ def repair_again(m: Mounted, rng: Random, found: dict[str, tuple[int, bytes | No
         assert m.check().findings == [], "GFS-100"
 
 
+# This warning follows every lost dinode, so it would excuse too much.
+@patch.object(Replacements, "_warn_of_removal", lambda _: None)
 def hunt(old: Aged, seed: int) -> None:
     rng = Random(seed)
     wreck = Wreck(old, rng)

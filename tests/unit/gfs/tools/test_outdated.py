@@ -246,13 +246,28 @@ def test_files_of_other_sizes_in_the_blocks_of_removed_files_do_not_get_their_na
     assert {b"B" * BLOCK, b"B" * 5 * BLOCK} <= set(files.values()), "GFS-106"
 
 
-def test_an_old_name_of_an_erased_dinode_hides_no_replacement() -> None:
+@pytest.mark.parametrize("is_in_a_journal", [False, True])
+def test_an_old_name_of_an_erased_dinode_hides_no_replacement(is_in_a_journal: bool) -> None:
     m, damage = before_replacement(5)
+    m.move_to(int(is_in_a_journal))
+    m.write("d/old", b"aaaaa")
+    m.move_to(0)
     damage |= {m.number("d"): m.block(m.number("d")), m.number("d/old"): fmt.ZERO_BLOCK}
-    m.write("d/new", b"BBBBB")
+    m.write("d/new", content := b"BBBBB")
     m.rm("d/old")
     m.forget()
-    assert b"BBBBB" in m.repaired(damage)[1].values(), "GFS-106"
+    assert content in m.repaired(damage)[1].values(), "GFS-106"
+
+
+def test_the_report_warns_that_another_group_may_hide_the_replacement_of_a_lost_file() -> None:
+    m, damage = before_replacement(5, has_old_name=True)
+    damage |= {m.number("d"): m.block(m.number("d")), m.number("d/sound"): fmt.ZERO_BLOCK}
+    m.write("d/new", b"B" * 2 * BLOCK)
+    assert header_of(m, "d/new") != header_of(m, "d/sound")
+    m.rm("d/sound")
+    m.forget()
+    report = m.repaired(damage)[0]
+    assert (report.unnamed, "lost names" in {each.code for each in report.findings}) == (True, True), "GFS-145"
 
 
 def test_a_removed_file_leaves_the_room_that_the_repair_needs() -> None:

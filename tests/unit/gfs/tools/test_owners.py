@@ -48,7 +48,7 @@ def test_only_leaves_with_its_formal_number_bring_a_file_back_under_its_name(is_
     m.forget()
     report, files = m.repaired({number: fmt.ZERO_BLOCK})
     assert files == {"/log": b"29", place: content}
-    assert not report.unnamed
+    assert "no owner" not in {each.code for each in report.findings}
     assert named(report, "doubtful") == ({"/image", place} if is_released else set())
 
 

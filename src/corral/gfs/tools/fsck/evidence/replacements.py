@@ -9,7 +9,7 @@ A file that was created and removed again can look exactly like a replacement. S
 blocks that no other file has.
 
 Other lost writes can keep the totals too, and their files are not found. Only the names would show them, so the report
-warns whenever names are lost and the search was narrow (GFS-145).
+warns whenever names or dinodes are lost and the search was narrow (GFS-145).
 """
 
 from collections.abc import Callable
@@ -55,6 +55,8 @@ class Replacements:
         nameless = await self._nameless(orphans)
         if orphans or self._lost_directories or not all(map(self._named.issuperset, nameless.values())):
             survey.findings.add_unnamed("lost names", 0, _UNCONFIRMED)
+        elif nameless:
+            self._warn_of_removal()
         numbers = set(await unclaimed_dinodes(survey, sorted(nameless), is_empty))
         numbers.update(number for number in found.dinodes if not survey.is_entered(number))
         births: dict[int, dict[int, int]] = {}
@@ -73,6 +75,11 @@ class Replacements:
                     self._witnesses.append((head["ctime_ns"], number))
                 if is_file and has_match and not await self._was_removed(number, head["formal"]):
                     self._files.append((head["ctime_ns"], number))
+
+    def _warn_of_removal(self) -> None:
+        """Several bitmaps may have lost a write, so the replacement of a lost file can lie in any group."""
+        message = "an inode is lost; if its file was removed, the LUN has lost writes and newer files may be missing"
+        self._survey.findings.add_unnamed("lost names", 0, message)
 
     async def _was_removed(self, number: int, formal: int) -> bool:
         """Returns whether the journals prove the removal of a file that a trusted group does not record. They do if
@@ -95,7 +102,7 @@ class Replacements:
         nameless: dict[int, list[int]] = {}
         others = survey.system_places | self._lost_directories
         in_lost_and_found = (name_at(orphans, at).number for at in offsets(orphans))
-        for number in sorted([*in_lost_and_found, *survey.with_old_names, *survey.given_up]):
+        for number in sorted([*in_lost_and_found, *survey.with_old_names, *survey.given_up | self._named]):
             if number not in others and await groups.state(number) == DINODE_STATE and groups.trusts(number):
                 nameless.setdefault(survey.claims.index_of(number), []).append(number)
         return nameless
