@@ -132,6 +132,8 @@ class Keeper:
         now, earlier, due = self._clock(), self.promise.halted, {}
         is_isolated = now - self.promise.contact >= self._isolation
         confirmed = self._ledger.confirmations() if earlier or is_isolated else {}
+        # The service wakes the keeper after a confirmation, which can be before corrald has reported the new contact.
+        is_isolated = is_isolated and all(now - at >= self._isolation for at in confirmed.values())
         for uuid, entry in entries.items():
             is_old = now - max(entry.since, confirmed.get(uuid, entry.since)) >= self._isolation
             # libvirt may still call a killed guest running, so it counts as halted until the service knows of its end.

@@ -296,6 +296,23 @@ async def an_outage_of_all_hosts_ends_no_guest(world):
     assert (len(world.starts), world.resets, {each.state for each in world.shown().values()}) == (3, [], {"running"})
 
 
+async def a_start_that_outlasts_an_outage_is_not_halted(world):
+    """The confirmation of the other guest wakes the keeper before that has asked corrald again."""
+    for uuid in ("other", "g"):
+        await world.add_guest(uuid, 1)
+    world.slow_images["g"] = 5
+    for step in range(8):
+        await faults.virsh(world.hosts[1], "stop", "g")
+        await asyncio.sleep(5)
+        start = asyncio.create_task(faults.virsh(world.hosts[1], "start", "g"))
+        await asyncio.sleep(2 + step / 16)
+        with faults.switch_reboots(world, None):
+            await asyncio.sleep(70 + step / 4)
+        await start
+        await runs_within(world, "other", 10)
+        assert nodes_of(world, "g") == [1]
+
+
 async def a_halted_guest_that_is_continued_is_killed(world):
     await world.add_guest("g", 1)
     with faults.isolated(world, world.hosts[1]):
@@ -645,6 +662,7 @@ BY_KEYS = (
     an_outdated_copy_does_not_start,
     a_host_shuts_down_without_its_libvirt,
     an_outage_of_all_hosts_ends_no_guest,
+    a_start_that_outlasts_an_outage_is_not_halted,
     a_halted_guest_that_is_continued_is_killed,
     a_late_removal_of_a_runner_fails_after_the_return,
     a_halted_guest_outlasts_its_keeper_and_its_service,
