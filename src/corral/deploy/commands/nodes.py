@@ -339,8 +339,8 @@ class Nodes:
             return (node, f"node {label} to leave") if node in status.members else why_inactive(status)
 
         if host is not None and is_member and not host.is_running():  # The others have not noticed its crash yet.
-            wait_until(leaves, self._tell, self._seconds)
-            is_member = False
+            wait_until(lambda: None if host.is_running() else leaves(), self._tell, self._seconds)
+            is_member = host.is_running()  # systemd may have started it again.
         if host is not None and is_member and not force:
             _refuse_users(host, label)
         self._change(lambda now: nodelist.leaving(now, node), f"prepare the removal of node {label}")
