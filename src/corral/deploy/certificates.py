@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from corral.asking import connected
 from corral.base.errors import ClusterError, ConfigurationError
 from corral.base.ids import NodeId
-from corral.base.troubles import Troubles
+from corral.base.troubles import Troubles, lines_of
 from corral.config.names import NodeNames
 from corral.config.schema import ClusterConfig
 from corral.corrald.certificates import trust_of
@@ -138,7 +138,10 @@ class Certificates:
                 )
             else:
                 self._renew(node, authority, state.begins)
-        self._drop_unused()
+        try:
+            self._drop_unused()
+        except Troubles as error:
+            missed += lines_of(error)
         if missed:
             raise Troubles(missed)
 
