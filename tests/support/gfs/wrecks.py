@@ -224,6 +224,13 @@ class Wreck:
                     return True
         return False
 
+    def freed_data(self, number: int, file: File, lost: set[int]) -> set[bytes]:
+        """Returns the data in the freed leaves of a file that neither its index nor a bitmap tells from the others."""
+        nodes = set(self.blocks.get(fmt.EXTENT_NODE, ())) - file.index - file.needs - lost if file.index & lost else ()
+        own = [at for at in nodes if owner_of(_block(self.old.image, at)) == number]
+        hidden = [at for at in own if self.has_lost_state(at, fmt.FREE, lost)]
+        return {_block(self.image, block) for at in hidden for block in owned(self.old.image, at) or ()}
+
     def may_be_forged(self, number: int, paths: list[str], lost: set[int]) -> bool:
         """Returns whether nothing proves that corral, and not a guest, wrote this dinode. It has no fsid, no bitmap or
         journal records it, and each entry that names it is lost or equally unproven."""
@@ -348,6 +355,9 @@ def _is_undecidable(wreck: Wreck, number: int, content: bytes | None, lost: set[
     is_clipped = len(wrong) <= len(file.data & _outdated_claims(wreck)) and not any(
         any(_block(content, at)) for at in wrong
     )
+    freed = wreck.freed_data(number, file, lost)
+    if all(_block(content, at) in freed and not any(_block(file.content, at)) for at in wrong):
+        return True
     return (is_clipped and wreck.may_be_forged(number, file.paths, lost)) or wreck.has_former_leaf(file, lost)
 
 

@@ -156,8 +156,8 @@ def test_outdated_attributes_put_no_extents_in_doubt(sizes: tuple[int, int]) -> 
 
 
 @pytest.mark.parametrize("freed", [1, 2])
-def test_a_freed_leaf_below_a_lost_node_displaces_no_smaller_one(freed: int) -> None:
-    """The count cannot choose between leaves of the same size, so the file is in doubt."""
+def test_a_freed_leaf_below_a_lost_node_displaces_no_other(freed: int) -> None:
+    """The count cannot choose between leaves of the same size, so the file gets all of them and is in doubt."""
     m = Lun()
     number = m.thin("image", b"A", 13)
     m.trim("image", 8 * freed, 8)
@@ -165,8 +165,8 @@ def test_a_freed_leaf_below_a_lost_node_displaces_no_smaller_one(freed: int) -> 
     m.remount()
     content, lost = m.read("image"), [*owned(m.disk.content, number), header_of(m, "image")]
     found = m.repaired(dict.fromkeys(lost, fmt.ZERO_BLOCK))[1][f"/lost+found/#{number}"]
-    assert found.endswith(b"A")
-    assert found == content or freed == 1
+    hole = slice(8 * freed * BLOCK, 8 * (freed + 1) * BLOCK)
+    assert found[: hole.start] + content[hole] + found[hole.stop :] == content, "GFS-106"
 
 
 def test_an_old_name_does_not_vouch_for_blocks_that_an_old_bitmap_shows_as_free() -> None:
@@ -268,6 +268,21 @@ def test_the_report_warns_that_another_group_may_hide_the_replacement_of_a_lost_
     m.forget()
     report = m.repaired(damage)[0]
     assert (report.unnamed, "lost names" in {each.code for each in report.findings}) == (True, True), "GFS-145"
+
+
+def test_the_report_says_that_a_removed_file_may_have_the_data_of_a_lost_one() -> None:
+    m = Lun()
+    m.touch("lost")
+    m.write("removed", b"R" * 20 * BLOCK)
+    m.remount()
+    path, damage = f"/lost+found/#{m.number('removed')}", {m.number("lost"): fmt.ZERO_BLOCK}
+    m.rm("removed")
+    m.remount()
+    m.write("lost", content := b"L" * 20 * BLOCK)
+    m.forget()
+    report, files = m.repaired(damage)
+    assert files[path] == content
+    assert [each.code for each in report.findings if each.path == path] == ["doubtful"]
 
 
 def test_a_removed_file_leaves_the_room_that_the_repair_needs() -> None:

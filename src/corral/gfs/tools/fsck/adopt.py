@@ -93,6 +93,7 @@ class Adoption:
         await self._orphan_unproven()
         await self._extents.note_strays()
         await self._nameless_losses()
+        await self._extents.add_rivals()
         await self._extents.doubt_miscounted()
         for number in self._found.dinodes:
             if self._admission.trust(number) == DOUBTFUL and self._survey.is_entered(number):

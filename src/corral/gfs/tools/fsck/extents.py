@@ -6,6 +6,7 @@ dinode counts. The stamp in each node keeps out the nodes of earlier files in th
 """
 
 from bisect import insort
+from collections import Counter
 from contextlib import suppress
 from typing import Final, NamedTuple, final
 
@@ -27,7 +28,8 @@ UNMARKED: Final = "it is rebuilt from extent nodes that do not identify their fi
 class Candidate(NamedTuple):
     """A leaf of an extent tree that the scan has found. `is_sure` is set if it has the fsid and its block is not
     recorded as free. Its file then keeps its blocks even if another, outdated file claims them too. `formal` is
-    0 if its file is not known. `is_current` is set if a trusted bitmap or the journals show that it is in use."""
+    0 if its file is not known. `is_current` is set if a trusted bitmap or the journals show that it is in use.
+    A leaf with a lower `rank` has better evidence."""
 
     number: int
     items: list[Extent]
@@ -35,6 +37,11 @@ class Candidate(NamedTuple):
     is_free: bool
     formal: int
     is_current: bool
+    rank: tuple[bool, ...] = ()
+
+    @property
+    def blocks(self) -> int:
+        return sum(item[2] for item in self.items)
 
     @property
     def span(self) -> Range:
@@ -55,6 +62,7 @@ class FoundExtents:
         self._groups: Final = groups
         self._history: Final = history
         self._found: Final = found
+        self._rivals: Final[dict[tuple[int, tuple[int, int]], list[Candidate]]] = {}  # The key is dinode and family.
 
     async def _candidates(self, owner: int, stamp: Stamp, reached: set[int]) -> tuple[list[Candidate], list[int]]:
         """Returns the found leaves of a file, the likeliest first, and the blocks of its found index nodes. A field of
@@ -91,16 +99,11 @@ class FoundExtents:
                 leaves.append(Candidate(node.number, items_of(node), is_sure, is_free, formal, is_current))
             elif not is_free and node.number not in reached:
                 inner.append(node.number)
-        in_use = {leaf.number for leaf in leaves if await groups.shows_use(leaf.number)}
-        leaves.sort(
-            key=lambda leaf: (
-                leaf.is_free,
-                leaf.number not in in_use,
-                not leaf.formal,
-                not leaf.is_sure,
-                leaf.number not in named,
-            )
-        )
+        for index, leaf in enumerate(leaves):
+            is_used = await groups.shows_use(leaf.number)
+            rank = leaf.is_free, not is_used, not leaf.formal, not leaf.is_sure, leaf.number not in named
+            leaves[index] = leaf._replace(rank=rank)
+        leaves.sort(key=lambda leaf: leaf.rank)
         await self._note_covered(owner, named.union(image.number for image in images) - reached)
         return leaves, inner
 
@@ -234,6 +237,7 @@ class FoundExtents:
         is_unharmed = not (tree.gaps or tree.misplaced or tree.has_stale)
         may_be_whole = is_unharmed and parts.attributes_lost is not None and 0 < lacking <= fmt.XATTR_BLOCKS_MAX
         waiting, has_chosen = [(leaf, False) for leaf in (*leaves, *old)], False
+        chosen: Counter[tuple[bool, ...]] = Counter()  # This has the blocks that the leaves of each rank have added.
         for leaf, has_waited in waiting:
             first, end = leaf.span
             gap = next((gap for gap in tree.gaps if gap.first <= first and end <= gap.end), None)
@@ -242,7 +246,7 @@ class FoundExtents:
             if overlaps(first, end, spans) or overlaps(first, end, mapped):
                 continue
             is_unsure = is_wanted and leaf.number not in in_use
-            if is_unsure and not has_waited and sum(item[2] for item in leaf.items) >= lacking and leaf not in old:
+            if is_unsure and not has_waited and leaf.blocks >= lacking and leaf not in old:
                 # This leaf has more blocks than the file lacks, so it may have been freed. It is tried again last.
                 waiting.append((leaf, True))
                 has_chosen |= not leaf.is_free
@@ -253,6 +257,9 @@ class FoundExtents:
                 added += kept
                 lost += refused
                 lacking -= sum(item[2] for item in kept) + (gap is None or gap.level > 0)
+                chosen[leaf.rank] += leaf.blocks + 1
+            elif has_waited and leaf.blocks < chosen[leaf.rank] and first * BLOCK < inode.size:
+                self._rivals.setdefault((inode.number, parts.family), []).append(leaf)
         self.give(inode.number, added, parts.family)
         if may_be_whole and not spans:
             return  # No hidden leaf is found, and the lost attributes explain the missing blocks.
@@ -279,6 +286,21 @@ class FoundExtents:
             findings.add(
                 "lost data", tree.gaps[0].error.number, f"no content is lost: {tree.gaps[0].error}", inode.number
             )
+
+    async def add_rivals(self) -> None:
+        """Adds the leaves that only the choice of equally likely ones has left out. A freed leaf puts old bytes into a
+        hole, but a missing one loses data (GFS-106). Call it when the other found files have their blocks."""
+        survey = self._survey
+        for (number, family), leaves in self._rivals.items():
+            spans = merged([(logical, logical + count) for logical, _, count in survey.files[number]])
+            added: list[Extent] = []
+            for leaf in leaves:
+                refused = (await self._usable(leaf.items, family, is_sure=False, is_current=True))[1]
+                if not refused and not overlaps(*leaf.span, spans):
+                    insort(spans, leaf.span)
+                    added += (await self._take(number, leaf, family))[0]
+            self.give(number, added, family)
+            survey.guess(number, added)
 
     async def _old_leaves(self, parts: Parts) -> list[Candidate]:
         """Returns the newest image in a journal of each leaf that is lost."""

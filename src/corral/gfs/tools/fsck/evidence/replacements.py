@@ -31,7 +31,7 @@ from corral.gfs.tools.fsck.survey import Survey
 from corral.gfs.tools.fsck.walk import Walk
 
 _ANY_SIZE: Final = 0
-_RESERVE: Final = 16  # These blocks stay free for the repair itself, and so does one for each name in lost+found.
+_RESERVE: Final = 16  # These blocks stay free for the repair itself, and so does room for the names in lost+found.
 _UNCONFIRMED: Final = "names are lost, so only the bitmaps show which files existed; check that none is missing"
 
 
@@ -126,8 +126,8 @@ class Replacements:
         return merged([each for extent in extents for each in self._survey.taken(extent, parts.family)])
 
     def _unshared(self, parts: Parts) -> int:
-        """Returns how many blocks of a file no entered clone has too."""
-        count = 1 + len(parts.meta)
+        """Returns how many data blocks of a file no entered clone has too."""
+        count = 0
         for first, end in merged([range_of(extent) for extent in parts.tree.items]):
             pieces = self._survey.shared.divide(first, end - first)
             count += sum(high - low for low, high, is_shared in pieces if not is_shared)
@@ -160,7 +160,7 @@ class Replacements:
         """Enters the undamaged replacements, newest first, and adds their entries to `orphans`. The claims then exceed
         the totals, which can hide another loss, so the report warns (GFS-145)."""
         survey = self._survey
-        room = self._groups.claimed().free - _RESERVE - len(list(offsets(orphans))) if self._files else 0
+        room = self._groups.claimed().free - _RESERVE - len(list(offsets(orphans))) // 16 if self._files else 0
         for _, number in sorted(self._files, reverse=True):
             try:
                 parts = await survey.reader.parts(number)
@@ -169,11 +169,14 @@ class Replacements:
             if self._taken(parts):
                 continue  # A later file has reused its blocks, so it was removed.
             message = f"inode {number} is recorded as free: either its file was removed, or the bitmap is outdated"
-            needed = self._unshared(parts) + 1
+            unshared = self._unshared(parts)
+            needed = unshared + len(parts.meta) + 2  # Its dinode and its name need room too.
             survey.findings.add_unnamed("bitmap", number, message + "; there is no room to keep it" * (needed > room))
             if not parts.is_torn and parts.attributes_lost is None and needed <= room:
                 room -= needed
                 await walk.enter_parts(parts)
                 survey.replacements.add(number)
+                if unshared:  # If it was removed, a lost file may have reused its blocks.
+                    survey.guess(number, parts.tree.items)
                 await disarm(survey.blocks, number, only_unmarked=False)
                 orphans.extend(Name(b"#%d" % number, parts.inode.formal, number, parts.inode.mode >> 12 & 15).pack())
