@@ -70,6 +70,11 @@ def test_a_dump_keeps_attributes_that_contradict_their_dinode() -> None:
 
 
 @pytest.mark.slow
+def test_an_old_name_restores_no_file_whose_dinode_a_later_one_has_used() -> None:
+    wrecks.hunt(wrecks.disk_of(516225302), 516225302001)
+
+
+@pytest.mark.slow
 def test_the_root_of_an_earlier_filesystem_names_no_file() -> None:
     wreck = Wreck(wrecks.disk_of(107), Random(1))
     wreck.damage("former", next(iter(wreck.old.model.directories)))

@@ -392,6 +392,7 @@ class Adoption:
         await self._extents.clip(parts, "is lost, and its old version has blocks that are no longer its own")
         if not is_last or parts.is_torn:
             survey.guess(number, parts.tree.items)
+        await self._extents.doubt_if_reused(number)
         await self._walk.enter_parts(parts)
         return True
 

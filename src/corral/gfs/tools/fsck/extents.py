@@ -140,8 +140,8 @@ class FoundExtents:
         return sorted(kept), refused
 
     async def doubt_if_reused(self, number: int) -> None:
-        """Doubts a found dinode if a journal or a found node shows a later file in its block. That file may have lost
-        the write of its dinode. Only the clocks order the two, so the found one keeps its content."""
+        """Doubts a found or restored dinode if a journal or a found node shows a later file in its block. That file
+        may have lost its dinode. Only the clocks order the two, so the earlier one keeps its content."""
         survey = self._survey
         stamps = {(image.formal, image.btime_ns) for image in self._history.images(fmt.DINODE, number)}
         for at in self._found.nodes.get(number, ()):
