@@ -92,12 +92,18 @@ def running(guest: Guest, runner: Runner) -> Guest:
     return replace(guest, wanted=wanted, starter=0, end=None, reason="")
 
 
+def lacking_snapshots(guest: Guest) -> Guest:
+    """Returns the record for a guest that is about to be defined anew. libvirt then has none of its snapshots and
+    checkpoints, which must not be recorded as their removal (GUEST-9)."""
+    return replace(guest, definition=replace(guest.definition, lacks_snapshots=bool(guest.definition.snapshots)))
+
+
 def with_home(guest: Guest, node: int) -> Guest:
     """Returns the record with `node` as the host that owns the guest's definition. A new owner must still define the
     snapshots and checkpoints in its libvirt."""
     if node == guest.home:
         return guest
-    definition = replace(guest.definition, lacks_snapshots=bool(guest.definition.snapshots), stored_digest="")
+    definition = replace(lacking_snapshots(guest).definition, stored_digest="")
     returns_to = guest.returns_to * (guest.returns_to != node)
     return replace(guest, home=node, definition=definition, returns_to=returns_to, destination=0)
 

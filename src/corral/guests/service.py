@@ -13,7 +13,7 @@ from typing import Any, Final, final
 from msgspec.structs import replace
 
 import corral
-from corral.guests import status
+from corral.guests import rules, status
 from corral.guests.checks import Checker, Scene
 from corral.guests.engine import Facts, Plan, Restarter
 from corral.guests.hypervisor import Hypervisor
@@ -354,6 +354,8 @@ class Service:
         me = self._members.me
         log.info("starting the guest %r", guest.name)
         try:
+            if guest.home == me and guest.uuid not in domains and guest.definition.snapshots:
+                await self.change(guest.uuid, rules.lacking_snapshots)
             if guest.home != me or guest.uuid not in domains:
                 await self.recorder.install(guest, domains)
             await self.hypervisor.start(guest.uuid, from_disk=guest.home != me)

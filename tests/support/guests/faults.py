@@ -354,7 +354,7 @@ def check_end(world, touched):
             assert shown[uuid].state in ("running", "stopping"), f"GUEST-2: {uuid} runs, and is {shown[uuid]}"
             assert record.runner_on(world.executing(uuid)[0].node), f"GUEST-1: {uuid} runs without a runner"
         elif record.wanted is Wanted.FAILED:
-            is_unknown = record.end is End.UNKNOWN and world.seen & HIDE_ENDS
+            is_unknown = record.end is End.UNKNOWN and (world.seen & HIDE_ENDS or uuid in world.unseen_ends)
             assert is_unknown, f"GUEST-2: {uuid} is given up: {record.reason}"
             assert shown[uuid].why
         elif record.wanted is Wanted.ON and "overlay" in shown[uuid].why + record.definition.obstacle:

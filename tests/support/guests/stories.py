@@ -313,6 +313,22 @@ async def a_start_that_outlasts_an_outage_is_not_halted(world):
         assert nodes_of(world, "g") == [1]
 
 
+async def a_guest_that_its_home_defines_anew_keeps_its_checkpoints(world):
+    """The start comes before the recorder has had time for the missing definition."""
+    host = world.hosts[1]
+    await world.add_guest("g", 1, hosts=(1,))
+    await faults.virsh(host, "change", "g", "checkpoint")
+    await asyncio.sleep(30)
+    host.service.recorder.busy.add("g")
+    host.libvirt.domains["g"].stored = None
+    host.libvirt.crash(host.libvirt.domains["g"])
+    await asyncio.sleep(30)
+    host.service.recorder.busy.clear()
+    await asyncio.sleep(30)
+    assert (len(world.starts), len(world.marks)) == (2, 1)
+    world.check_marks()
+
+
 async def a_halted_guest_that_is_continued_is_killed(world):
     await world.add_guest("g", 1)
     with faults.isolated(world, world.hosts[1]):
@@ -662,6 +678,7 @@ BY_KEYS = (
     an_outdated_copy_does_not_start,
     a_host_shuts_down_without_its_libvirt,
     an_outage_of_all_hosts_ends_no_guest,
+    a_guest_that_its_home_defines_anew_keeps_its_checkpoints,
     a_start_that_outlasts_an_outage_is_not_halted,
     a_halted_guest_that_is_continued_is_killed,
     a_late_removal_of_a_runner_fails_after_the_return,

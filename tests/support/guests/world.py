@@ -113,6 +113,8 @@ class Host:
             if domain.qemu and self.kills:
                 self.libvirt.crash(domain)
         if self.world.rng.random() < 0.3:
+            # libvirt forgets a transient guest at its end, and the killed service misses the event.
+            self.world.unseen_ends.update(uuid for uuid, each in self.libvirt.domains.items() if not each.stored)
             self.kill_service()
 
     def mounts(self):
@@ -241,7 +243,7 @@ class World:
         self.records, self.images, self.stopped, self.marks, self.scratch = {}, {}, {}, {}, {}
         self.starts, self.resets, self.active_at = [], [], 0
         self.slow_images, self.never_converge = {}, set()
-        self.foreign_overlays, self.sightings = {}, {}
+        self.foreign_overlays, self.sightings, self.unseen_ends = {}, {}, set()
         self._ports = None
 
     @property
