@@ -134,6 +134,8 @@ class Proposer:
             if len(target.members) == len(self._peers.nodes):
                 return self._wanted_at
             return max(self._wanted_at + timing.settle_ns, self._started_at + timing.form_ns)
+        if target.quorate and not view.quorate and self._is_partial_return(view.members, target.members):
+            return self._wanted_at + timing.form_ns  # This is below `patience`, so nobody passes over this node.
         if local.stopped or local.broken or not all(self._peers.linked(member) for member in view.members):
             return self._wanted_at
         if any(member not in target.members for member in view.members):
@@ -141,6 +143,14 @@ class Proposer:
             # The row may be older than the view, when all links were up.
             return max(self._wanted_at, local.installed_at + timing.settle_ns)
         return max(self._wanted_at + timing.lull_ns, self._expected_at + timing.settle_ns)
+
+    def _is_partial_return(self, present: tuple[NodeIncarnation, ...], wanted: tuple[NodeIncarnation, ...]) -> bool:
+        """Returns whether some members of the last quorate view return without a restart, and others are still missing.
+        Links come up one by one after an outage of the network, and the first quorum would fence the late nodes."""
+        newest = self._local.newest
+        absent = set() if newest is None else set(newest.members) - set(present)
+        nodes = {member.node for member in wanted}
+        return not absent.isdisjoint(wanted) and any(member.node not in nodes for member in absent)
 
     def _note_expected(self, now: Instant, target: WantedView | None) -> None:
         if self._peers.fencing:

@@ -100,7 +100,7 @@ class Timing:
             ("quiet", self.guard_ns, "after a start that no clean stop preceded a node neither votes nor echoes"),
             ("settle", self.settle_ns, "a node that appeared waits this long for others that appear with it"),
             ("lull", self.lull_ns, "a node joins this long after a fence agent, unless the next member's agent begins"),
-            ("form", self.form_ns, "the first view waits this long for configured nodes not seen yet"),
+            ("form", self.form_ns, "the first view, and the first quorum after an outage, wait this long for the rest"),
             ("phase", self.phase_ns, "a member that does not answer in an agreement for this long is asked again"),
             ("retry", self.retry_ns, "first pause after a failed agreement; doubled up to detect"),
             ("wait", self.wait_ns, "a node that may not join yet asks again after this long"),
