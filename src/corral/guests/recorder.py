@@ -127,8 +127,7 @@ class Recorder:
         for uuid, guest in own.items():
             # An operator may have just defined a missing guest anew (GUEST-9).
             if uuid not in names and not self._hypervisor.is_defined(guest.name):
-                known = records.guests[uuid].definition
-                found[uuid] = replace(known, lacks_snapshots=bool(known.snapshots))
+                known = found[uuid] = rules.lacking_snapshots(records.guests[uuid]).definition
                 with self._reporting(guest, CANNOT_START, "it cannot be defined"):
                     await self._hypervisor.define(known.xml)
         if unchanged:

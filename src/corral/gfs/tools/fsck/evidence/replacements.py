@@ -32,6 +32,7 @@ from corral.gfs.tools.fsck.walk import Walk
 
 _ANY_SIZE: Final = 0
 _RESERVE: Final = 16  # These blocks stay free for the repair itself, and so does room for the names in lost+found.
+_NAMES_PER_BLOCK: Final = 16  # This is a low estimate for lost+found.
 _UNCONFIRMED: Final = "names are lost, so only the bitmaps show which files existed; check that none is missing"
 
 
@@ -159,8 +160,10 @@ class Replacements:
     async def enter(self, walk: Walk, orphans: bytearray) -> None:
         """Enters the undamaged replacements, newest first, and adds their entries to `orphans`. The claims then exceed
         the totals, which can hide another loss, so the report warns (GFS-145)."""
+        if not self._files:
+            return
         survey = self._survey
-        room = self._groups.claimed().free - _RESERVE - len(list(offsets(orphans))) // 16 if self._files else 0
+        room = self._groups.claimed().free - _RESERVE - len(list(offsets(orphans))) // _NAMES_PER_BLOCK
         for _, number in sorted(self._files, reverse=True):
             try:
                 parts = await survey.reader.parts(number)
