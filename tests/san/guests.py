@@ -99,13 +99,22 @@ def keeper_hangs(stage: Stage) -> None:
     stage.rig.wait_booted(old)
 
 
+def _heal_one_by_one(stage: Stage, last: int) -> None:
+    """CMAN-25: the other hosts are a quorum, and wait for the last one."""
+    first, began = stage.nodes - {last}, time.time()
+    stage.rig.reconnect(*first)
+    stage.expect_words(min(first), "health", f"wait for node {last} .*to return after the outage")
+    time.sleep(max(0, began + 15 - time.time()))
+    stage.heal()
+
+
 def outages(stage: Stage) -> None:
     """GUEST-7: an outage of only the network, or of only the array, ends no guest."""
     host_of(stage)
     before = running_on(stage)
     stage.cut(*stage.nodes)
     time.sleep(100)
-    stage.heal()
+    _heal_one_by_one(stage, *before)
     stage.recover()
     stage.rig.freeze(TARGET)
     time.sleep(100)
@@ -124,8 +133,8 @@ def switch_reboots(stage: Stage) -> None:
     wait_for("the halt of the guest", lambda: not running_on(stage), 90, pause=1)
     stage.rig.run(node, f"systemctl stop {UNIT}", 60)
     time.sleep(max(20, began + 120 - time.time()))
-    stage.heal()
     stage.rig.thaw(TARGET)
+    _heal_one_by_one(stage, node)
     wait_for("the same QEMU", lambda: running_on(stage) == before, 120, pause=1)
     wait_for("the end of the keeper", lambda: stage.rig.attempt(node, "pgrep --full 'guest serv[e]'").status, 60)
     stage.rig.run(node, "systemctl start corral-guests@lun1")

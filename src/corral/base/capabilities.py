@@ -53,6 +53,7 @@ class Capability(Enum):
     LOSS_ACK = "0.4.0", "`corral gfs ack`", "its ioctl"
     WHOLE_CLONES = "0.4.0", "the clone of a file that is being written", "its ioctl"
     MOUNT_CHANGES = "0.4.0", "corrald reports changes of its mounts to programs", "the question mounts.next"
+    LATE_MEMBERS = "0.4.0", "a host whose network returns late after an outage is not fenced", "the flag PATIENT"
     GUEST_RULES = "0.4.0", "rules, checks and snapshots of protected guests", "`Host.version` of their service"
 
     def __init__(self, since: str, brings: str, sign: str) -> None:

@@ -367,6 +367,17 @@ class NoQuorum(WaitCause, frozen=True, tag="quorum"):
         return f"quorum: {here}, {self.needed} are needed{half}"
 
 
+class LateMembers(WaitCause, frozen=True, tag="late_members"):
+    nodes: tuple[NodeId, ...]
+    seconds: float
+
+    def phrase(self, label: Label = str) -> str:
+        return (
+            f"node {', '.join(map(label, self.nodes))} to return after the outage of the network; the other nodes go "
+            f"on in at most {self.seconds:.0f} s"
+        )
+
+
 class NewVoters(WaitCause, frozen=True, tag="new_voters"):
     def phrase(self, label: Label = str) -> str:
         return "quorum: nodes that have just started, or lost their state, do not vote yet"
@@ -411,7 +422,7 @@ class RecoveryPending(WaitCause, frozen=True, tag="recovery"):
 AnyCause = (
     Unknown | FenceCause | ParticipantCause | Several | ProviderTrouble | FirstView | NoQuorum | NewVoters | OtherVote
     | GuardPending | NoLease | RecoveryPending | NoConnection | NoHeartbeats | NoAnswer | NoState | NotReported
-    | RemovedNode | Probation
+    | RemovedNode | Probation | LateMembers
 )  # fmt: skip
 CAUSES: Final[tuple[type[WaitCause], ...]] = get_args(AnyCause)
 

@@ -129,6 +129,12 @@ class FencingNow(NamedTuple):
     nodes: frozenset[NodeId]
 
 
+class Urgent(NamedTuple):
+    """Whether the watchdog is about to end the mounts of this node, so that no quorum may wait for late members."""
+
+    is_urgent: bool
+
+
 class Expel(NamedTuple):
     """A member is to be fenced, so no later view may include that incarnation. Every member receives this event."""
 
@@ -238,6 +244,7 @@ MembershipEvent = (
     | ServicesStopped
     | KnownElsewhere
     | FencingNow
+    | Urgent
     | Expel
     | OtherFenced
     | Change

@@ -39,6 +39,7 @@ from corral.cman.wire import (
     EPOCH_MAX,
     FORGOTTEN,
     OUTDATED,
+    PATIENT,
     PROMISED,
     QUIET,
     STATEFUL,
@@ -88,6 +89,7 @@ class LocalMember:
         self.excluded = False
         self.ended = False  # has left, or is outdated
         self.on_probation = state.excluded  # after an exclusion: until its links were up for `recover`, or it is needed
+        self.is_urgent = False  # It loses its mounts unless it gets a quorum soon.
         self._timing: Final = timing
         self._peers: Final = peers
         self._stateful: Final = stateful or state.record is None  # a lost memory included the list of participants
@@ -113,10 +115,14 @@ class LocalMember:
 
     @property
     def flags(self) -> int:
-        flags = CHANGES | (WILLING if self.willing else 0)
+        flags = CHANGES | (WILLING if self.willing else 0) | (0 if self.is_urgent else PATIENT)
         if self.state.record is None:
             flags |= FORGOTTEN
         return flags | (STATEFUL if self._stateful else 0)
+
+    def flags_of(self, node: NodeId) -> int:
+        """Returns the flags of this node, or of a node with a link to it."""
+        return self.flags if node == self.me.node else self._peers.rows[node].flags
 
     def report_flags(self) -> None:
         if self._flags != self.flags:
@@ -169,9 +175,8 @@ class LocalMember:
 
     def admits(self, node: NodeId) -> bool:
         """Returns whether the quorum record allows this node, or a node with a link to it, to be a member."""
-        flags = self.flags if node == self.me.node else self._peers.rows[node].flags
         record = self.standing
-        return quorum.admits(record and quorum.standing(record, self._held_elsewhere), node, flags)
+        return quorum.admits(record and quorum.standing(record, self._held_elsewhere), node, self.flags_of(node))
 
     def plausible(self, epoch: int) -> bool:
         return 0 <= epoch < min(EPOCH_MAX, self.state.promised.epoch + EPOCH_JUMP_MAX)
@@ -314,7 +319,7 @@ class LocalMember:
             return UNREACHABLE
         if not all(self.admits(member.node) for member in prepare.members):
             return UNWILLING
-        if any(member < proposer and self._remembers(member) for member in prepare.members):
+        if any(member < proposer and not self.flags_of(member.node) & FORGOTTEN for member in prepare.members):
             return UNREACHABLE  # the member with the lower id should propose this view
         if any(self.waits(member) for member in prepare.members):
             return WAIT  # a promise would stop the agents, and each further attempt would stop them again
@@ -323,10 +328,6 @@ class LocalMember:
             return 0
         left_out = {*view.members} - {*prepare.members} - self._peers.leavers()
         return DISPLACING if any(is_well(self._peers.rows, member) for member in left_out) else 0
-
-    def _remembers(self, member: NodeIncarnation) -> bool:
-        flags = self.flags if member == self.me else self._peers.rows[member.node].flags
-        return not flags & FORGOTTEN
 
     def promised_another(self) -> bool:
         """Returns whether this node is stopped by its promise to another coordinator, which may still be at work."""

@@ -23,7 +23,7 @@ from typing import Final, final
 from corral.api.comm import PeerDown, PeerUp
 from corral.base.engine import Ready, Received
 from corral.base.ids import MemberId, NodeId, NodeIncarnation
-from corral.base.time import Instant
+from corral.base.time import Instant, Nanoseconds
 from corral.base.view import QuorumRecord, View
 from corral.cman import quorum
 from corral.cman.agreement import voters
@@ -42,6 +42,7 @@ from corral.cman.events import (
     Recovered,
     Row,
     ServicesStopped,
+    Urgent,
 )
 from corral.cman.member import LocalMember
 from corral.cman.peers import Peers
@@ -130,6 +131,8 @@ class MembershipEngine:
             local.outdated(event.known)
         elif isinstance(event, FencingNow):
             self._peers.fencing = event.nodes
+        elif isinstance(event, Urgent):
+            local.is_urgent = event.is_urgent
         elif isinstance(event, Expel):
             self._expel(event.member)
         elif isinstance(event, OtherFenced):
@@ -218,6 +221,10 @@ class MembershipEngine:
     def probation_ends(self) -> Instant:
         """Returns when this node may join again after an exclusion, or FOREVER if it is not on probation."""
         return self._local.probation_ends
+
+    def late_members(self) -> tuple[tuple[NodeId, ...], Nanoseconds]:
+        """Returns the members for which the first quorum after an outage waits, and how much longer it does that."""
+        return self._proposer.late.nodes, self._proposer.late.left_ns
 
     def can_spare(self, member: NodeIncarnation) -> bool:
         """Returns whether the other members of this quorate view are a quorum, without the members that are already

@@ -17,6 +17,7 @@ from corral.cman import agreement
 from corral.cman.agreement import Step, ViewAttempt
 from corral.cman.changes import RecordChanges
 from corral.cman.events import Row
+from corral.cman.latemembers import LateMembers
 from corral.cman.member import LocalMember
 from corral.cman.peers import Peers
 from corral.cman.target import LastTarget, WantedView
@@ -46,6 +47,7 @@ class Proposer:
     def __init__(self, local: LocalMember, peers: Peers, timing: Timing, now: Instant) -> None:
         self.attempt: ViewAttempt | None = None
         self.changes: Final = RecordChanges(local, peers, timing)
+        self.late: Final = LateMembers(local, peers, timing, now)
         self.wanted: tuple[NodeIncarnation, ...] = ()  # the members of the view that this node would choose
         self._me: Final = local.me
         self._local: Final = local
@@ -69,6 +71,7 @@ class Proposer:
     def advance(self, now: Instant) -> None:
         """Ends an attempt that is over, and begins one if it is due. It is called after each event."""
         local, attempt = self._local, self.attempt
+        self.late.count(now)
         if not local.willing or local.leaving:
             self.attempt = None
             self._due = FOREVER
@@ -134,8 +137,6 @@ class Proposer:
             if len(target.members) == len(self._peers.nodes):
                 return self._wanted_at
             return max(self._wanted_at + timing.settle_ns, self._started_at + timing.form_ns)
-        if target.quorate and not view.quorate and self._is_partial_return(view.members, target.members):
-            return self._wanted_at + timing.form_ns  # This is below `patience`, so nobody passes over this node.
         if local.stopped or local.broken or not all(self._peers.linked(member) for member in view.members):
             return self._wanted_at
         if any(member not in target.members for member in view.members):
@@ -143,14 +144,6 @@ class Proposer:
             # The row may be older than the view, when all links were up.
             return max(self._wanted_at, local.installed_at + timing.settle_ns)
         return max(self._wanted_at + timing.lull_ns, self._expected_at + timing.settle_ns)
-
-    def _is_partial_return(self, present: tuple[NodeIncarnation, ...], wanted: tuple[NodeIncarnation, ...]) -> bool:
-        """Returns whether some members of the last quorate view return without a restart, and others are still missing.
-        Links come up one by one after an outage of the network, and the first quorum would fence the late nodes."""
-        newest = self._local.newest
-        absent = set() if newest is None else set(newest.members) - set(present)
-        nodes = {member.node for member in wanted}
-        return not absent.isdisjoint(wanted) and any(member.node not in nodes for member in absent)
 
     def _note_expected(self, now: Instant, target: WantedView | None) -> None:
         if self._peers.fencing:
@@ -169,6 +162,7 @@ class Proposer:
         for _ in self._peers.nodes:  # each iteration passes over one coordinator without progress
             target = self._target(now)
             self._note_expected(now, target)
+            self.late.look_at(target)
             if target is None or not self._needed(target):
                 self.wanted = ()
                 if target is not None and target.coordinator == self._me.node:
@@ -181,7 +175,8 @@ class Proposer:
             if coordinator == self._me.node:
                 self._prepare_when_due(now, target)
                 break
-            due = max(self._starts(target), self._local.progress_at) + self._timing.patience_ns
+            delay_ns = self._timing.rejoin_ns if self.late.may_delay(target) else 0
+            due = max(self._starts(target) + delay_ns, self._local.progress_at) + self._timing.patience_ns
             if now < due:
                 self._due = due
                 self._remind(now, coordinator)
@@ -211,7 +206,7 @@ class Proposer:
     def _prepare_when_due(self, now: Instant, target: WantedView) -> None:
         if any(member != self._me and member.node not in self._peers.introduced for member in target.members):
             return  # either its session returns soon, or its link goes down
-        due = max(self._starts(target), self._retry_at)
+        due = max(self._starts(target), self._retry_at, now + self.late.left_ns)
         if self._local.promised_another():
             due = max(due, self._local.progress_at + self._timing.phase_ns)
         if now >= due:

@@ -26,6 +26,7 @@ DETECT_MIN: Final = 50 * MILLISECOND
 DETECT_MAX: Final = 600_000 * MILLISECOND
 HEARTBEATS_PER_DETECT: Final = 10
 RECOVER_PER_DETECT: Final = 5
+REJOIN_PER_RECOVER: Final = 3  # 30 s by default, which a port of a switch needs with the classic spanning tree
 LULL_MAX: Final = 250 * MILLISECOND  # below the pause between attempts to fence a node, however long `detect` is
 WAIT_MAX: Final = SECOND  # short enough to ask within the pause between attempts to fence a node
 DISK_MIN: Final = (
@@ -76,6 +77,7 @@ class Timing:
         self.settle_ns = 2 * self.heartbeat_ns
         self.lull_ns = min(self.settle_ns, LULL_MAX)
         self.form_ns = detect_ns
+        self.rejoin_ns = REJOIN_PER_RECOVER * recover_ns
         self.phase_ns = detect_ns
         self.retry_ns = self.heartbeat_ns
         self.patience_ns = 2 * detect_ns
@@ -100,7 +102,8 @@ class Timing:
             ("quiet", self.guard_ns, "after a start that no clean stop preceded a node neither votes nor echoes"),
             ("settle", self.settle_ns, "a node that appeared waits this long for others that appear with it"),
             ("lull", self.lull_ns, "a node joins this long after a fence agent, unless the next member's agent begins"),
-            ("form", self.form_ns, "the first view, and the first quorum after an outage, wait this long for the rest"),
+            ("form", self.form_ns, "the first view waits this long for configured nodes not seen yet"),
+            ("rejoin", self.rejoin_ns, "the first quorum after an outage waits at most this long for late members"),
             ("phase", self.phase_ns, "a member that does not answer in an agreement for this long is asked again"),
             ("retry", self.retry_ns, "first pause after a failed agreement; doubled up to detect"),
             ("wait", self.wait_ns, "a node that may not join yet asks again after this long"),

@@ -20,6 +20,7 @@ STATEFUL: Final = 8  # participants of an earlier incarnation may still run, so 
 HANGING: Final = 16  # its state disk does not answer: no member while the other nodes are a quorum
 ANSWERS: Final = 32  # only in a NodeState: it answers a Probe, which version 0.1.0 does not know
 CHANGES: Final = 64  # knows the fields of the quorum record from `number` on, and the message Request
+PATIENT: Final = 128  # lets a coordinator wait up to `rejoin` for late members (Capability.LATE_MEMBERS)
 
 # Reasons in a Nack, the refusal of a Prepare.
 PROMISED: Final = 1  # a higher epoch, which the Nack carries

@@ -166,6 +166,9 @@ class NodeParts:
     def lease_until(self) -> Instant:
         return self.agreement.links.engine.lease_until
 
+    def need_quorum(self, is_urgent: bool) -> None:
+        self.agreement.urgent(is_urgent)
+
     def settled_view(self) -> View | None:
         """Returns the installed view, or None if this node has promised a newer one."""
         membership = self.agreement.membership

@@ -3,6 +3,7 @@
 import asyncio
 import logging
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import NamedTuple
 
 from corral import ClusterError
@@ -71,7 +72,7 @@ def network_down(world, host):
         each.has_network = False
     yield
     for each in world.hosts.values():
-        each.has_network = True
+        world.after(world.port_delay(each), partial(setattr, each, "has_network", True))
 
 
 @contextmanager
@@ -370,6 +371,7 @@ async def stormy(world):
     rng, touched = world.rng, set()
     world.kinds, world.faults, world.seen = rng.sample(FAULTS, rng.choice((2, 3, 6, len(FAULTS)))), [], set()
     world.kinds += [rng.choice((isolated, isolated, switch_reboots))] * rng.randrange(3)
+    world.port_delay = lambda host: rng.uniform(0, rng.choice((0, 3, 25, 60)))
     for number in range(rng.randint(2, 5)):
         node, other = rng.sample(list(world.hosts), 2)
         rules = rng.choice(({}, {}, {"apart": "pair"}, {"hosts": (node, other)}))

@@ -296,6 +296,19 @@ async def an_outage_of_all_hosts_ends_no_guest(world):
     assert (len(world.starts), world.resets, {each.state for each in world.shown().values()}) == (3, [], {"running"})
 
 
+async def ports_that_return_one_by_one_end_no_guest(world):
+    for node in world.hosts:
+        await world.add_guest(f"g{node}", node)
+    world.port_delay = lambda host: (25, 0, 1)[host.node - 1]
+    for fault in (faults.network_down, faults.switch_reboots):
+        for seconds in (45, 120):
+            with fault(world, None):
+                await asyncio.sleep(seconds)
+            await asyncio.sleep(40)
+            assert [nodes_of(world, f"g{node}") for node in world.hosts] == [[1], [2], [3]]
+    assert (len(world.starts), world.resets, world.history) == (3, [], [])
+
+
 async def a_start_that_outlasts_an_outage_is_not_halted(world):
     """The confirmation of the other guest wakes the keeper before that has asked corrald again."""
     for uuid in ("other", "g"):
@@ -678,6 +691,7 @@ BY_KEYS = (
     an_outdated_copy_does_not_start,
     a_host_shuts_down_without_its_libvirt,
     an_outage_of_all_hosts_ends_no_guest,
+    ports_that_return_one_by_one_end_no_guest,
     a_guest_that_its_home_defines_anew_keeps_its_checkpoints,
     a_start_that_outlasts_an_outage_is_not_halted,
     a_halted_guest_that_is_continued_is_killed,

@@ -28,6 +28,7 @@ from tests.support.guests.processes import Process
 
 TICK = 0.5
 LEASE = 2
+REJOIN = 30
 GRACE = 50
 DISK_TIMEOUT = 60
 NOTICE_S = 32  # The keeper kills a halted guest that was continued within this time, or its watchdog resets the host.
@@ -239,6 +240,8 @@ class World:
         self.fencing, self.proofs = fencing, PROOFS[fencing]
         self.hosts = {node: Host(self, node) for node in range(1, hosts + 1)}
         self.members, self.quorum, self.victims, self.history, self.epoch = {}, set(), {}, [], 0
+        self.quorum_at = self.waited = 0
+        self.port_delay = lambda host: 0  # after an outage of the network
         self.has_array, self.is_full, self.is_slow = True, False, False
         self.records, self.images, self.stopped, self.marks, self.scratch = {}, {}, {}, {}, {}
         self.starts, self.resets, self.active_at = [], [], 0
@@ -319,12 +322,14 @@ class World:
     def _agree(self):
         hosts, now = self.hosts, self.now
         alive = {node for node, host in hosts.items() if host.has_corrald}
-        self.quorum = {node for node in alive if hosts[node].has_network}
+        had_quorum, self.quorum = bool(self.quorum), {node for node in alive if hosts[node].has_network}
         if len(hosts) == 2 and len(self.quorum) < 2:  # The disk decides, and its winner keeps its right.
             racing = [node for node in sorted(alive) if node in self.members and hosts[node].has_lun and self.has_array]
             self.quorum = set(self.members) & alive if len(self.members) == 1 else set(racing[:1])
-        elif 2 * len(self.quorum) <= len(hosts):
+        elif 2 * len(self.quorum) <= len(hosts) or (not had_quorum and self._waits_for_late_members()):
             self.quorum = set()
+        if self.quorum:
+            self.quorum_at, self.waited = now, 0
         before = dict(self.members), bool(self.victims)
         for node, incarnation in before[0].items() if self.quorum else ():
             is_replaced = hosts[node].incarnation != incarnation
@@ -343,6 +348,15 @@ class World:
             self.epoch += before[0] != self.members
             self.active_at = now
             self.note(f"members {self.members}, victims {list(self.victims)}")
+
+    def _waits_for_late_members(self):
+        """CMAN-25."""
+        has_survivor = any(self.hosts[node].incarnation == self.members.get(node) for node in self.quorum)
+        outage = self.now - self.quorum_at - self.waited
+        if not has_survivor or self.quorum.issuperset(self.members) or self.waited >= min(outage, REJOIN):
+            return False
+        self.waited += TICK
+        return True
 
     def switch_off(self, host, incarnation):
         if self.fencing == "keys" or (self.fencing == "both" and not host.has_network):

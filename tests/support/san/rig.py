@@ -255,6 +255,10 @@ class Rig:
         """Takes each of the nodes off the cluster network."""
         self._ip(f"link set {names.interface(node, CLUSTER)} nomaster" for node in nodes)
 
+    def reconnect(self, *nodes: int) -> None:
+        """Puts each of the nodes on the cluster network again."""
+        self._ip(f"link set {names.interface(node, CLUSTER)} master net{CLUSTER}" for node in nodes)
+
     def cut_paths(self, node: int, *paths: int) -> None:
         """Cuts some storage paths of a node, or all."""
         self._ip(f"link set {names.interface(node, path)} nomaster" for path in paths or self.shape.path_numbers)

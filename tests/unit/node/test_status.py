@@ -35,7 +35,9 @@ def status(members, quorate=False, fence=None, names=("node1", "node2", "node3")
                 trouble="",
                 why_down=lambda node: causes.NoConnection(f"node {node} is not there"),
             ),
-            membership=SimpleNamespace(state_of=lambda node: "UP", probation_ends=FOREVER),
+            membership=SimpleNamespace(
+                state_of=lambda node: "UP", probation_ends=FOREVER, late_members=lambda: ((), 0)
+            ),
         ),
         network=SimpleNamespace(describe=lambda node, up: []),
         claim=SimpleNamespace(running=False),

@@ -65,6 +65,8 @@ class Host(Protocol):
 
     def lease_until(self) -> Instant: ...
 
+    def need_quorum(self, is_urgent: bool) -> None: ...
+
 
 @final
 class Feeder:
@@ -93,6 +95,7 @@ class Feeder:
         self._barred = ""  # why the device may not be opened, which would feed it
         self._unfit = ""  # why the last attempt to arm it has failed
         self._stuck_on = ""  # the report that the device cannot be disarmed
+        self._is_urgent = False  # The writers are killed soon.
         self._timer: Timer | None = None
         self._tasks: set[asyncio.Task[None]] = set()
 
@@ -301,6 +304,15 @@ class Feeder:
 
     def _look(self) -> None:
         self._timer = None
+        self._feed_or_kill()
+        # The quorum must stop waiting for late members early enough to renew the lease before the writers are killed.
+        notice_ns = self._timeout_ns // LOOKS_PER_TIMEOUT + self._host.timing.patience_ns
+        is_urgent = self._device is not None and self._world.now() + notice_ns >= self._fed_at + self._timeout_ns // 2
+        if is_urgent != self._is_urgent:
+            self._is_urgent = is_urgent
+            self._host.need_quorum(is_urgent)
+
+    def _feed_or_kill(self) -> None:
         if self._device is None:
             return
         now, writers = self._world.now(), [] if self._settings is None else self._writers()

@@ -37,6 +37,7 @@ from corral.cman.events import (
     ServicesStopped,
     StateHangs,
     StopServices,
+    Urgent,
 )
 from corral.cman.membership import MembershipEngine
 from corral.cman.secondvote import Pair
@@ -191,6 +192,9 @@ class Agreement:
 
     def fencing(self, nodes: frozenset[NodeId]) -> None:
         self._agreeing.feed(FencingNow(nodes))
+
+    def urgent(self, is_urgent: bool) -> None:
+        self._agreeing.feed(Urgent(is_urgent))
 
     def expel(self, member: NodeIncarnation) -> None:
         self._agreeing.feed(Expel(member))

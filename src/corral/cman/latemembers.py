@@ -1,0 +1,86 @@
+"""The wait of the first quorum after an outage of the network (docs/internals/design/membership.md).
+
+The ports of a switch return one by one. A quorate view without a member ends that member's mounts and guests, so the
+coordinator waits for the rest. A member that has died during the outage costs the others that wait.
+
+CMAN-25  After an outage, a quorate view leaves out a member of the last one only when a quorum has waited for it as
+         long as the outage has lasted, at least for `form` and at most for `rejoin`. If a node of that view lacks the
+         flag PATIENT, the wait is `form`.
+"""
+
+from typing import Final, final
+
+from corral.base.ids import NodeId
+from corral.base.time import Instant, Nanoseconds
+from corral.cman.member import LocalMember
+from corral.cman.peers import Peers
+from corral.cman.target import WantedView
+from corral.cman.timing import Timing
+from corral.cman.wire import PATIENT
+
+
+@final
+class LateMembers:
+    """Every node counts the wait, because each one shows it in its status and may become the coordinator. All waits of
+    one outage add up, so a link that flaps cannot put the quorum off for ever."""
+
+    def __init__(self, local: LocalMember, peers: Peers, timing: Timing, now: Instant) -> None:
+        self.nodes: tuple[NodeId, ...] = ()  # the members that a possible quorum lacks
+        self.left_ns: Nanoseconds = 0  # how much longer it waits for them
+        self._local: Final = local
+        self._peers: Final = peers
+        self._timing: Final = timing
+        self._outage_ns: Nanoseconds = 0  # the time without a quorum, less the wait
+        self._waited_ns: Nanoseconds = 0
+        self._had_quorum = False
+        self._counted_at: Instant = now
+
+    def count(self, now: Instant) -> None:
+        """Adds the time since the last call. It is called after each event, and before `look_at`."""
+        passed, self._counted_at = now - self._counted_at, now
+        if self._had_quorum:
+            self._outage_ns = self._waited_ns = 0
+        elif self.nodes:
+            self._waited_ns += passed
+        else:
+            self._outage_ns += passed
+        self._had_quorum = self._has_quorum()
+        self.nodes, self.left_ns = (), 0
+
+    def look_at(self, target: WantedView | None) -> None:
+        """Sets `nodes` and `left_ns` for the view that this node wants now."""
+        self.nodes = self._missing(target) if target is not None and self.may_delay(target) else ()
+        self.left_ns = max(0, self._limit_ns(target) - self._waited_ns) if target is not None and self.nodes else 0
+
+    def may_delay(self, target: WantedView) -> bool:
+        """Returns whether the coordinator of this view may be waiting. The other nodes must not pass over it then, so
+        this uses only what all of them know."""
+        newest = self._local.newest
+        if newest is None or not target.quorate or self._has_quorum():
+            return False
+        has_survivor = any(member in newest.members for member in target.members)
+        return has_survivor and not {member.node for member in target.members}.issuperset(newest.nodes)
+
+    def _has_quorum(self) -> bool:
+        return self._local.view is not None and self._local.view.quorate
+
+    def _missing(self, target: WantedView) -> tuple[NodeId, ...]:
+        """Returns the members that may still return. There are none unless the quorum comes from the return of a link,
+        and not from the vote of a node that has restarted, or from the second vote of two."""
+        local, peers = self._local, self._peers
+        assert local.newest is not None
+        present = () if local.view is None else local.view.nodes
+        if not any(member.node in local.newest.nodes and member.node not in present for member in target.members):
+            return ()
+        settled = {*target.members, *peers.leavers(), *local.state.left}
+        return tuple(
+            member.node
+            for member in local.newest.members
+            if member not in settled and (member.node not in peers.rows or peers.linked(member))
+        )
+
+    def _limit_ns(self, target: WantedView) -> Nanoseconds:
+        local, timing = self._local, self._timing
+        if not all(local.flags_of(member.node) & PATIENT for member in target.members):
+            return timing.form_ns  # This is below `patience`.
+        return min(max(self._outage_ns, timing.form_ns), timing.rejoin_ns)
