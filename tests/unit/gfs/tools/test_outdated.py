@@ -169,6 +169,18 @@ def test_a_freed_leaf_below_a_lost_node_displaces_no_other(freed: int) -> None:
     assert found[: hole.start] + content[hole] + found[hole.stop :] == content, "GFS-106"
 
 
+def test_a_file_gets_no_extra_leaf_behind_its_end() -> None:
+    m = Lun()
+    number = m.thin("image", b"A", 16)
+    cut = owned(m.disk.content, max(owned(m.disk.content, *owned(m.disk.content, number))))
+    m.truncate("image", 24 * BLOCK)
+    m.forget()
+    m.remount()
+    content, lost = m.read("image"), [*owned(m.disk.content, number), header_of(m, "image")]
+    assert m.repaired(dict.fromkeys(lost, fmt.ZERO_BLOCK))[1][f"/lost+found/#{number}"] == content
+    assert cut.isdisjoint(owned(m.disk.content, number))
+
+
 def test_an_old_name_does_not_vouch_for_blocks_that_an_old_bitmap_shows_as_free() -> None:
     m = Lun(128)
     m.write("removed", b"A" * 4 * BLOCK)
@@ -300,6 +312,24 @@ def test_a_removed_file_leaves_the_room_that_the_repair_needs() -> None:
     report, files = m.repaired(old)
     assert b"K" * 100 * BLOCK in files.values()
     assert any("no room to keep it" in each.message for each in report.findings)
+
+
+def test_many_names_in_lost_and_found_leave_room_for_a_replacement() -> None:
+    """The free blocks are fewer than the names, but these fit into one block."""
+    m = Lun()
+    m.mkdir("d")
+    for index in range(32):
+        m.touch(f"d/{index}")
+    m.remount()
+    m.write("d/old", b"A")
+    fill(m, "ballast")
+    m.trim("ballast", 0, 24)
+    m.remount()
+    damage = {each.number: m.block(each.number) for each in m.volume.rgrps} | {m.number("d"): fmt.ZERO_BLOCK}
+    m.write("d/new", b"B")
+    m.rm("d/old")
+    m.forget()
+    assert b"B" in m.repaired(damage)[1].values(), "GFS-106"
 
 
 def test_a_lost_directory_brings_back_no_file_that_cannot_be_a_replacement() -> None:
