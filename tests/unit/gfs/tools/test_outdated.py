@@ -169,6 +169,17 @@ def test_a_freed_leaf_below_a_lost_node_displaces_no_other(freed: int) -> None:
     assert found[: hole.start] + content[hole] + found[hole.stop :] == content, "GFS-106"
 
 
+def test_the_leaves_of_a_freed_index_node_displace_no_others() -> None:
+    """The freed index node still names its leaves, but nothing names those of the lost one."""
+    m = Lun()
+    number = m.thin("image", b"A", 32)
+    m.truncate("image", 32 * BLOCK)
+    m.forget()
+    m.remount()
+    content, lost = m.read("image"), [*owned(m.disk.content, number), header_of(m, "image")]
+    assert m.repaired(dict.fromkeys(lost, fmt.ZERO_BLOCK))[1][f"/lost+found/#{number}"] == content, "GFS-106"
+
+
 def test_a_file_gets_no_extra_leaf_behind_its_end() -> None:
     m = Lun()
     number = m.thin("image", b"A", 16)

@@ -40,6 +40,12 @@ class Candidate(NamedTuple):
     rank: tuple[bool, ...] = ()
 
     @property
+    def tier(self) -> tuple[bool, ...]:
+        """The rank without its last part, which shows whether an index node names the leaf. That node may be freed or
+        an old image, so it is no reason to leave out another leaf."""
+        return self.rank[:-1]
+
+    @property
     def blocks(self) -> int:
         return sum(item[2] for item in self.items)
 
@@ -237,7 +243,7 @@ class FoundExtents:
         is_unharmed = not (tree.gaps or tree.misplaced or tree.has_stale)
         may_be_whole = is_unharmed and parts.attributes_lost is not None and 0 < lacking <= fmt.XATTR_BLOCKS_MAX
         waiting, has_chosen = [(leaf, False) for leaf in (*leaves, *old)], False
-        chosen: Counter[tuple[bool, ...]] = Counter()  # This has the blocks that the leaves of each rank have added.
+        chosen: Counter[tuple[bool, ...]] = Counter()  # This has the blocks that the leaves of each tier have added.
         for leaf, has_waited in waiting:
             first, end = leaf.span
             gap = next((gap for gap in tree.gaps if gap.first <= first and end <= gap.end), None)
@@ -257,8 +263,8 @@ class FoundExtents:
                 added += kept
                 lost += refused
                 lacking -= sum(item[2] for item in kept) + (gap is None or gap.level > 0)
-                chosen[leaf.rank] += leaf.blocks + 1
-            elif has_waited and leaf.blocks < chosen[leaf.rank] and first * BLOCK < inode.size:
+                chosen[leaf.tier] += leaf.blocks + 1
+            elif has_waited and leaf.blocks < chosen[leaf.tier] and first * BLOCK < inode.size:
                 self._rivals.setdefault((inode.number, parts.family), []).append(leaf)
         self.give(inode.number, added, parts.family)
         if may_be_whole and not spans:
