@@ -180,6 +180,26 @@ def test_the_leaves_of_a_freed_index_node_displace_no_others() -> None:
     assert m.repaired(dict.fromkeys(lost, fmt.ZERO_BLOCK))[1][f"/lost+found/#{number}"] == content, "GFS-106"
 
 
+def test_two_found_leaves_for_the_same_range_put_their_file_in_doubt() -> None:
+    """The count is right with either, but another file has used a block of the freed one."""
+    m = Lun()
+    m.touch("other")
+    number = m.thin("image", b"A", 16)
+    m.trim("image", 8, 8)
+    for block in range(8, 16, 2):
+        m.write("image", b"B" * BLOCK, block * BLOCK)
+    m.remount()
+    m.write("other", b"X" * BLOCK)
+    m.sync()
+    m.truncate("other", 0)
+    m.forget()
+    m.remount()
+    lost = [*owned(m.disk.content, number), header_of(m, "image")]
+    report, files = m.repaired(dict.fromkeys(lost, fmt.ZERO_BLOCK))
+    assert b"X" not in files.get("/image", b""), "GFS-144"
+    assert "/image" in named(report, "doubtful")
+
+
 def test_a_file_gets_no_extra_leaf_behind_its_end() -> None:
     m = Lun()
     number = m.thin("image", b"A", 16)

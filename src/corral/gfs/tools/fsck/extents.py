@@ -249,7 +249,10 @@ class FoundExtents:
             gap = next((gap for gap in tree.gaps if gap.first <= first and end <= gap.end), None)
             is_hidden = tree.hides_leaves and not leaf.is_free and not may_be_whole
             is_wanted = is_hidden if gap is None else gap.level > 0 or leaf.number == gap.error.number
-            if overlaps(first, end, spans) or overlaps(first, end, mapped):
+            if overlaps(first, end, mapped):
+                continue
+            if overlaps(first, end, spans):
+                has_chosen |= is_wanted and not leaf.is_free  # The count may be right with either of the two leaves.
                 continue
             is_unsure = is_wanted and leaf.number not in in_use
             if is_unsure and not has_waited and leaf.blocks >= lacking and leaf not in old:
