@@ -180,7 +180,8 @@ def test_the_leaves_of_a_freed_index_node_displace_no_others() -> None:
     assert m.repaired(dict.fromkeys(lost, fmt.ZERO_BLOCK))[1][f"/lost+found/#{number}"] == content, "GFS-106"
 
 
-def test_two_found_leaves_for_the_same_range_put_their_file_in_doubt() -> None:
+@pytest.mark.parametrize("has_dinode", [True, False])
+def test_of_two_found_leaves_for_the_same_range_both_are_kept_in_doubt(has_dinode: bool) -> None:
     """The count is right with either, but another file has used a block of the freed one."""
     m = Lun()
     m.touch("other")
@@ -194,10 +195,16 @@ def test_two_found_leaves_for_the_same_range_put_their_file_in_doubt() -> None:
     m.truncate("other", 0)
     m.forget()
     m.remount()
-    lost = [*owned(m.disk.content, number), header_of(m, "image")]
+    content, lost = (
+        m.read("image"),
+        [*owned(m.disk.content, number), header_of(m, "image"), *[number] * (not has_dinode)],
+    )
     report, files = m.repaired(dict.fromkeys(lost, fmt.ZERO_BLOCK))
-    assert b"X" not in files.get("/image", b""), "GFS-144"
-    assert "/image" in named(report, "doubtful")
+    assert "/image" in named(report, "doubtful") - files.keys(), "GFS-144"
+    first, second = sorted(path for path in files if path.startswith(f"/lost+found/#{number}"))
+    assert {first, second} <= named(report, "doubtful")
+    for at in range(0, len(content), 2 * BLOCK):
+        assert content[at : at + BLOCK] in (files[first][at : at + BLOCK], files[second][at : at + BLOCK]), "GFS-106"
 
 
 def test_a_file_gets_no_extra_leaf_behind_its_end() -> None:

@@ -425,7 +425,7 @@ class Adoption:
             f"it is rebuilt from its extent nodes; check its content, size, owner and permissions: {error}"
         )
         await self._walk.enter_parts(await survey.reader.parts(number))
-        self._extents.give(number, extents, NO_FAMILY)
+        survey.give(number, extents, NO_FAMILY)
         return True
 
     async def _give_up(self, missing: Missing) -> None:

@@ -181,13 +181,6 @@ class FoundExtents:
         error = BlockDamaged(parts.inode.number, cause)
         parts.tree.gaps.extend(Gap(first, end, -1, error) for first, end in merged(refused))
 
-    def give(self, number: int, extents: list[Extent], family: tuple[int, int]) -> None:
-        """Fills the holes of a file that the walk has reached with found extents."""
-        survey = self._survey
-        survey.claim_extents(number, extents)
-        survey.files[number] = sorted(survey.files.get(number, []) + extents)
-        survey.note_family(number, family, survey.files[number])
-
     async def _take(self, number: int, leaf: Candidate, family: tuple[int, int]) -> tuple[list[Extent], list[Range]]:
         """Divides the extents of a leaf as `_usable` does. A leaf without a formal number may be that of a removed
         file, so the file that gets it moves to lost+found."""
@@ -196,6 +189,12 @@ class FoundExtents:
         if kept and not leaf.formal:
             self._survey.doubts[number] = UNMARKED
         return kept, refused
+
+    def _displace(self, owner: int, leaf: Candidate) -> bool:
+        """Notes a leaf whose range the file has from another one. Returns whether it may be the right one."""
+        if not leaf.is_free:
+            self._survey.displaced.setdefault(owner, {})[leaf.number] = leaf.items
+        return not leaf.is_free
 
     async def of_lost(self, number: int, stamp: Stamp, family: tuple[int, int]) -> list[Extent]:
         """Returns the extents of a file whose dinode is lost. A field of `stamp` is 0 if it is lost too."""
@@ -206,7 +205,11 @@ class FoundExtents:
         self._survey.replaced.update(filter(self._groups.trusts, inner))
         for leaf in leaves:
             formal = formal or leaf.formal
-            if not leaf.is_free and leaf.formal in (0, formal) and not overlaps(*leaf.span, spans):
+            if leaf.is_free or leaf.formal not in (0, formal):
+                continue
+            if overlaps(*leaf.span, spans):
+                self._displace(number, leaf)
+            else:
                 insort(spans, leaf.span)
                 kept = (await self._take(number, leaf, family))[0]
                 if not leaf.is_current:
@@ -252,7 +255,7 @@ class FoundExtents:
             if overlaps(first, end, mapped):
                 continue
             if overlaps(first, end, spans):
-                has_chosen |= is_wanted and not leaf.is_free  # The count may be right with either of the two leaves.
+                has_chosen |= is_wanted and self._displace(inode.number, leaf)
                 continue
             is_unsure = is_wanted and leaf.number not in in_use
             if is_unsure and not has_waited and leaf.blocks >= lacking and leaf not in old:
@@ -269,7 +272,7 @@ class FoundExtents:
                 chosen[leaf.tier] += leaf.blocks + 1
             elif has_waited and leaf.blocks < chosen[leaf.tier] and first * BLOCK < inode.size:
                 self._rivals.setdefault((inode.number, parts.family), []).append(leaf)
-        self.give(inode.number, added, parts.family)
+        self._survey.give(inode.number, added, parts.family)
         if may_be_whole and not spans:
             return  # No hidden leaf is found, and the lost attributes explain the missing blocks.
         if lacking > 0 and tree.has_lost_index:
@@ -304,11 +307,12 @@ class FoundExtents:
             spans = merged([(logical, logical + count) for logical, _, count in survey.files[number]])
             added: list[Extent] = []
             for leaf in leaves:
-                refused = (await self._usable(leaf.items, family, is_sure=False, is_current=True))[1]
-                if not refused and not overlaps(*leaf.span, spans):
+                if overlaps(*leaf.span, spans):
+                    self._displace(number, leaf)
+                elif not (await self._usable(leaf.items, family, is_sure=False, is_current=True))[1]:
                     insort(spans, leaf.span)
                     added += (await self._take(number, leaf, family))[0]
-            self.give(number, added, family)
+            survey.give(number, added, family)
             survey.guess(number, added)
 
     async def _old_leaves(self, parts: Parts) -> list[Candidate]:

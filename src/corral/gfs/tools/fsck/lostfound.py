@@ -6,12 +6,20 @@ from typing import Final
 from corral.gfs.disk import format as fmt
 from corral.gfs.tools.fsck.blocks import Blocks
 from corral.gfs.tools.fsck.build import Builder
+from corral.gfs.tools.fsck.groups import Groups
 from corral.gfs.tools.fsck.names import DIRECTORY, Name, directory_fields, name_at, offsets
 from corral.gfs.tools.fsck.space import Space
 from corral.gfs.tools.fsck.survey import Survey
 
 NAME: Final = b"lost+found"
 SET_ID: Final = 0o6000
+_RESERVE: Final = 16  # These blocks stay free for the repair itself, and so does room for the names in lost+found.
+_NAMES_PER_BLOCK: Final = 16  # This is a low estimate for lost+found.
+
+
+def room(groups: Groups, orphans: bytearray) -> int:
+    """Returns how many blocks the repair can give to files that may have been removed."""
+    return groups.claimed().free - _RESERVE - len(list(offsets(orphans))) // _NAMES_PER_BLOCK
 
 
 async def disarm(blocks: Blocks, number: int, *, only_unmarked: bool) -> None:

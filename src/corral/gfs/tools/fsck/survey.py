@@ -92,6 +92,7 @@ class Survey:
         self.directories: Final[dict[int, dict[bytes, Name]]] = {}
         self.files: Final[dict[int, list[Extent]]] = {}
         self.replaced: Final[set[int]] = set()  # New trees replace these found nodes, so to free them is no loss.
+        self.displaced: Final[dict[int, dict[int, list[Extent]]]] = {}  # by file and leaf (alternatives.py)
         self.covered: Final[set[int]] = set()  # These sound nodes of damaged files lie in blocks that others claim.
         # This maps each file whose name comes from an old image of a directory in a journal to that directory.
         self.with_old_names: Final[dict[int, int]] = {}
@@ -203,6 +204,12 @@ class Survey:
             if physical & MARK:
                 self.allow(fmt.UNWRITTEN_EXTENTS, f"inode {number} has unwritten extents")
         return total
+
+    def give(self, number: int, extents: list[Extent], family: tuple[int, int]) -> None:
+        """Fills the holes of a file that the walk has reached with found extents."""
+        self.claim_extents(number, extents)
+        self.files[number] = sorted(self.files.get(number, []) + extents)
+        self.note_family(number, family, self.files[number])
 
     def note_family(self, number: int, family: tuple[int, int], extents: list[Extent]) -> None:
         member = Member(family, extents)

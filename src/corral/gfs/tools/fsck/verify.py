@@ -15,6 +15,7 @@ from corral.gfs.disk.superblock import Superblock
 from corral.gfs.journal.ring import Ring
 from corral.gfs.tools.fsck import formals
 from corral.gfs.tools.fsck.adopt import Adoption, enter_unlinked
+from corral.gfs.tools.fsck.alternatives import keep_alternatives
 from corral.gfs.tools.fsck.blocks import Blocks
 from corral.gfs.tools.fsck.claims import Range
 from corral.gfs.tools.fsck.evidence.freednodes import stale_entries
@@ -256,6 +257,7 @@ class Repair:
                 await doubt_restored(walked.survey, walked.groups)
                 await doubt_old_names(walked.survey, walked.groups, history)
                 await replacements.enter(walked.walk, orphans)  # The calls above must not see these claims.
+                await keep_alternatives(walked.survey, walked.groups, walked.walk, orphans)
                 await give_up_images(walked.survey, history)
                 return walked, orphans
             self._begin_again(journals, count)

@@ -18,12 +18,12 @@ from typing import Final, final
 
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.format import DINODE_STATE, FREE, USED, BlockDamaged
+from corral.gfs.tools.fsck import lostfound
 from corral.gfs.tools.fsck.blocks import generation_of
 from corral.gfs.tools.fsck.claims import Claims, Range, merged
 from corral.gfs.tools.fsck.conflicts import claimants
 from corral.gfs.tools.fsck.evidence.history import History
 from corral.gfs.tools.fsck.groups import Groups
-from corral.gfs.tools.fsck.lostfound import disarm
 from corral.gfs.tools.fsck.names import DIRECTORY, Name, name_at, offsets
 from corral.gfs.tools.fsck.parts import Parts, range_of
 from corral.gfs.tools.fsck.scan import Found, unclaimed_dinodes
@@ -31,8 +31,6 @@ from corral.gfs.tools.fsck.survey import Survey
 from corral.gfs.tools.fsck.walk import Walk
 
 _ANY_SIZE: Final = 0
-_RESERVE: Final = 16  # These blocks stay free for the repair itself, and so does room for the names in lost+found.
-_NAMES_PER_BLOCK: Final = 16  # This is a low estimate for lost+found.
 _UNCONFIRMED: Final = "names are lost, so only the bitmaps show which files existed; check that none is missing"
 
 
@@ -163,7 +161,7 @@ class Replacements:
         if not self._files:
             return
         survey = self._survey
-        room = self._groups.claimed().free - _RESERVE - len(list(offsets(orphans))) // _NAMES_PER_BLOCK
+        room = lostfound.room(self._groups, orphans)
         for _, number in sorted(self._files, reverse=True):
             try:
                 parts = await survey.reader.parts(number)
@@ -181,5 +179,5 @@ class Replacements:
                 survey.replacements.add(number)
                 if unshared:  # If it was removed, a lost file may have reused its blocks.
                     survey.guess(number, parts.tree.items)
-                await disarm(survey.blocks, number, only_unmarked=False)
+                await lostfound.disarm(survey.blocks, number, only_unmarked=False)
                 orphans.extend(Name(b"#%d" % number, parts.inode.formal, number, parts.inode.mode >> 12 & 15).pack())

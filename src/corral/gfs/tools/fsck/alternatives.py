@@ -1,0 +1,75 @@
+"""Keeps the data of found leaves that another leaf for the same range has displaced (GFS-106).
+
+Without the index and the bitmap, nothing shows which of two such leaves was freed. The damaged file can have only one,
+so the other one makes a second file in lost+found, with its data at the same offsets.
+"""
+
+from bisect import insort
+from collections.abc import Iterator
+
+from corral.gfs.cache.inode import S_IFREG
+from corral.gfs.disk.extentnode import MARK, NUMBER, Extent
+from corral.gfs.tools.fsck import lostfound
+from corral.gfs.tools.fsck.claims import Range, divide, merged, overlaps
+from corral.gfs.tools.fsck.extents import FoundExtents
+from corral.gfs.tools.fsck.groups import Groups
+from corral.gfs.tools.fsck.names import REGULAR, Name
+from corral.gfs.tools.fsck.survey import NO_FAMILY, Survey
+from corral.gfs.tools.fsck.walk import Walk
+
+
+async def keep_alternatives(survey: Survey, groups: Groups, walk: Walk, orphans: bytearray) -> None:
+    """Call it when all other files have their blocks, because most displaced leaves are freed ones."""
+    room = lostfound.room(groups, orphans) if survey.displaced else 0
+    for owner, leaves in sorted(survey.displaced.items()):
+        for version in _versions(leaves):
+            place = next(filter(survey.is_unclaimed, version), 0)  # The block of a leaf becomes the dinode.
+            extents = _unclaimed(survey, [item for items in version.values() for item in items], place)
+            if not extents:
+                continue
+            needed = sum(count for _, _, count in extents) + 2 * len(version) + 1
+            if not place or needed > room:
+                message = "a part of it has a second version, which may be the right one; there is no room to keep it"
+                survey.findings.add("lost data", owner, message, owner)
+                continue
+            room -= needed
+            entry = Name(b"#%d.%d" % (owner, place), survey.new_formal(), place, REGULAR)
+            fields = {"formal": entry.formal, "mode": S_IFREG | 0o600, "size": FoundExtents.size_of(extents, 0)}
+            survey.blocks.propose(place, survey.blocks.new_dinode(place, {**fields, "flags": 0}))
+            survey.rebuilt[place] = f"it has a second version of parts of inode {owner}, at the same offsets"
+            survey.doubts[place] = f"either it or inode {owner} has the right data for these parts"
+            # These claims may be too many, and so hide the loss of other blocks from the totals (GFS-145).
+            survey.findings.add_unnamed("bitmap", place, f"no bitmap shows which blocks inode {owner} has freed")
+            survey.replaced.update(version)
+            await walk.enter_parts(await survey.reader.parts(place))
+            survey.give(place, extents, NO_FAMILY)
+            orphans.extend(entry.pack())
+
+
+def _versions(leaves: dict[int, list[Extent]]) -> Iterator[dict[int, list[Extent]]]:
+    """Divides leaves into sets whose ranges do not overlap."""
+    while leaves:
+        spans: list[Range] = []
+        version: dict[int, list[Extent]] = {}
+        for number, items in leaves.items():
+            span = items[0][0], items[-1][0] + items[-1][2]
+            if not overlaps(*span, spans):
+                insort(spans, span)
+                version[number] = items
+        yield version
+        leaves = {number: items for number, items in leaves.items() if number not in version}
+
+
+def _unclaimed(survey: Survey, items: list[Extent], place: int) -> list[Extent]:
+    """Returns the written parts of these extents that no file has, each block once."""
+    kept: list[Extent] = []
+    reached = 0
+    for logical, physical, count in sorted(items, key=lambda item: item[1] & NUMBER):
+        first = physical & NUMBER
+        if physical & MARK or not survey.claims.covers(first, count):
+            continue
+        taken = merged([*survey.taken((logical, first, count), NO_FAMILY), (0, reached), (place, place + 1)])
+        pieces = divide(first, first + count, taken)
+        kept += [(logical + begin - first, begin, end - begin) for begin, end, is_taken in pieces if not is_taken]
+        reached = max(reached, first + count)
+    return sorted(kept)
