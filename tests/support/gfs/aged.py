@@ -175,6 +175,21 @@ class Life:
         self.write(path, self.text(self.rng.randrange(1, 4) * BLOCK), self.rng.randrange(70) * BLOCK)
         self.m.sync()
 
+    def rewrite(self) -> None:
+        """A guest gives whole leaves back. It may write as many blocks there again, or the image is cut off."""
+        path = self.files[
+            max(range(len(self.files)), key=lambda index: (self.size_of(index) < 1 << 19) * self.size_of(index))
+        ]
+        first, count = 8 * self.rng.randrange(6), self.rng.choice([8, 8, 16, 32])
+        if self.rng.random() < 0.2:
+            self.m.truncate(path, (first + 8) * BLOCK)
+        else:
+            fallocate(self.m, path, first, count, FALLOC_PUNCH_HOLE | FALLOC_KEEP_SIZE)
+            self.m.sync()
+            for block in range(first, first + self.rng.choice([0, count, count]), 2):
+                self.write(path, self.text(BLOCK), block * BLOCK)
+        self.m.sync()
+
     def size_of(self, index: int) -> int:
         return self.m.stat(self.files[index]).size
 
@@ -276,7 +291,7 @@ def _run_guests(m: Mounted, rng: Random, life: Life, upgrade: int, *, is_release
             m.sync()
 
 
-def aged(seed: int, *, has_guests: bool = False) -> Aged:
+def aged(seed: int, *, has_guests: bool = False, rewrites: bool = False) -> Aged:
     """The trees of extents have small nodes, so that they have several levels. Some seeds write as the released
     versions do: no formal number in the extent nodes, and up to 0.2.0 no fsid."""
     rng = Random(seed)
@@ -305,6 +320,9 @@ def aged(seed: int, *, has_guests: bool = False) -> Aged:
             m.sync()
             version.close()
             _run_guests(m, rng, life, upgrade, is_released=is_released)
+        if rewrites:
+            life.steps = [life.rewrite, life.rewrite, life.sparse, life.large, life.remove]
+            life.live(12)
         if rng.random() < 0.3:
             fill(m, "ballast")
         m.sync()
@@ -400,6 +418,18 @@ def owned(image: bytes, number: int) -> set[int] | None:
         return None
     extents = (unpack_from("<8xQI", image, number * BLOCK + at + 24 * index) for index in range(items))
     return {block for first, count in extents for block in range(first, first + max(count, 1))}
+
+
+def mapping(image: bytes, node: int) -> dict[int, int]:
+    """Returns the place on the disk of each written block of a file that this extent node leads to."""
+    level, items = unpack_from("<HH", image, node * BLOCK + 32)
+    found = {}
+    for logical, block, count, flags in (unpack_from("<QQII", image, node * BLOCK + 64 + 24 * i) for i in range(items)):
+        if not level and flags != fmt.UNWRITTEN:
+            found.update({logical + index: block + index for index in range(count)})
+        elif level and fmt.HEADER.unpack_from(image, block * BLOCK)[1] == fmt.EXTENT_NODE:
+            found.update(mapping(image, block) if unpack_from("<H", image, block * BLOCK + 32)[0] < level else {})
+    return found
 
 
 def _model(image: bytes, root: int, found: dict[str, tuple[int, bytes | None]]) -> Model:

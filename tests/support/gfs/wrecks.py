@@ -15,6 +15,7 @@ GFS-145  A file that differs from its model is named, or the report says that fi
 import sys
 import time
 import traceback
+from collections.abc import Iterable
 from contextlib import suppress
 from errno import ENODATA
 from io import BytesIO
@@ -32,7 +33,7 @@ from corral.gfs.tools.fsck.blocks import generation_of, number_of, owner_of
 from corral.gfs.tools.fsck.evidence.replacements import Replacements
 from corral.gfs.tools.fsck.locate import Choice
 from corral.gfs.tools.fsck.replay import OF_THE_RING
-from tests.support.gfs.aged import SECRET, STORED, Aged, File, aged, contents, fill, owned, stored
+from tests.support.gfs.aged import SECRET, STORED, Aged, File, aged, contents, fill, mapping, owned, stored
 from tests.support.gfs.mounted import Mounted
 from tests.support.gfs.world import BLOCK, MemoryDisk, World
 
@@ -135,6 +136,14 @@ class Wreck:
         if rng.random() < 0.25:
             self.damage(rng.choice(["lost write", "zeros"]), max(at for at in self.blocks[fmt.RGRP] if at < number))
 
+    def hit_index(self) -> None:
+        """Damages an index node or the dinode above it, and mostly the header of its group too."""
+        indexed = [each for each in self.old.model.files.items() if each[1].index]
+        number, file = self.rng.choice(indexed or list(self.old.model.files.items()))
+        node = self.rng.choice(sorted({number, *file.index}))
+        for at in [node, max(at for at in self.blocks[fmt.RGRP] if at < node)][: self.rng.choice([1, 2, 2, 2])]:
+            self.damage(self.rng.choice(["lost write", "zeros", "zeros"]) if self.old.overwritten else "zeros", at)
+
     def _unflipped(self, number: int) -> bytes:
         block = _block(self.image, number)
         before = self.flipped.get(number, block)
@@ -213,23 +222,37 @@ class Wreck:
         bitmaps = range(header, fmt.RGRP_HEAD.read(self.old.image, header * BLOCK + fmt.HEADER_SIZE)["data0"])
         return not lost.isdisjoint(bitmaps) and self.recorded(number, lost) != state
 
-    def has_former_leaf(self, file: File, lost: set[int]) -> bool:
-        """Returns whether an outdated index node leads to a freed node that is still sound, and the bitmap no longer
-        shows that it is free. A node has no time, so nothing tells it from the others."""
-        for parent in filter(self.is_outdated, file.index):
-            owner = owner_of(_block(self.old.image, parent))
-            for at in set(owned(self.image, parent) or ()) - file.index - file.needs - lost:
-                is_own = at in self.blocks[fmt.EXTENT_NODE] and owner_of(_block(self.old.image, at)) == owner
-                if is_own and self.has_lost_state(at, fmt.FREE, lost):
-                    return True
-        return False
+    def _hidden_nodes(self, file: File, among: Iterable[int], lost: set[int]) -> list[int]:
+        """Returns the freed nodes of a file that are still sound, and that the bitmap no longer shows as free. A node
+        has no time, so nothing tells them from the others."""
+        own = _block(self.old.image, min(file.index))
+        freed = set(self.blocks[fmt.EXTENT_NODE]).intersection(among) - file.index - file.needs - lost
+        blocks = {at: _block(self.old.image, at) for at in freed}
+        stamped = [at for at, block in blocks.items() if owner_of(block) == owner_of(own)]
+        return [
+            at
+            for at in sorted(stamped)
+            if (blocks[at][48:64] == own[48:64] or bytes(16) in (blocks[at][48:64], own[48:64]))
+            and self.has_lost_state(at, fmt.FREE, lost)
+        ]
 
-    def freed_data(self, number: int, file: File, lost: set[int]) -> set[bytes]:
-        """Returns the data in the freed leaves of a file that neither its index nor a bitmap tells from the others."""
-        nodes = set(self.blocks.get(fmt.EXTENT_NODE, ())) - file.index - file.needs - lost if file.index & lost else ()
-        own = [at for at in nodes if owner_of(_block(self.old.image, at)) == number]
-        hidden = [at for at in own if self.has_lost_state(at, fmt.FREE, lost)]
-        return {_block(self.image, block) for at in hidden for block in owned(self.old.image, at) or ()}
+    def former_range(self, file: File, lost: set[int]) -> set[int]:
+        """Returns the blocks of a file that a freed node below an outdated index node has, or has displaced."""
+        found: set[int] = set()
+        for parent in filter(self.is_outdated, file.index):
+            for at in self._hidden_nodes(file, owned(self.image, parent) or (), lost):
+                former = mapping(self.old.image, at).keys()
+                span = set(range(min(former, default=0), max(former, default=-1) + 1))
+                leaves = (mapping(self.old.image, leaf) for leaf in file.needs & set(self.blocks[fmt.EXTENT_NODE]))
+                found |= span.union(*(each for each in leaves if each and span & set(range(min(each), max(each) + 1))))
+        return found
+
+    def freed_data(self, file: File, lost: set[int]) -> set[tuple[int, bytes]]:
+        """Returns the blocks, with their places in the file, of the freed leaves that only a search would find."""
+        nodes = self._hidden_nodes(file, self.blocks[fmt.EXTENT_NODE], lost) if file.index & lost else ()
+        return {
+            (at, _block(self.image, block)) for node in nodes for at, block in mapping(self.old.image, node).items()
+        }
 
     def may_be_forged(self, number: int, paths: list[str], lost: set[int]) -> bool:
         """Returns whether nothing proves that corral, and not a guest, wrote this dinode. It has no fsid, no bitmap or
@@ -346,8 +369,9 @@ def _may_be_doubted(wreck: Wreck, number: int, file: File) -> bool:
     return (has_leaves or has_old_node) and bool(file.data & _outdated_claims(wreck))
 
 
-def _is_undecidable(wreck: Wreck, number: int, content: bytes | None, lost: set[int]) -> bool:
-    """Returns whether an intact file differs from its model only as far as the disk does not show what is right."""
+def _is_undecidable(wreck: Wreck, number: int, content: bytes | None, others: list[bytes], lost: set[int]) -> bool:
+    """Returns whether an intact file differs from its model only as far as the disk does not show what is right.
+    `others` has its second versions."""
     file = wreck.old.model.files[number]
     if content is None or len(content) != len(file.content):
         return False
@@ -355,10 +379,17 @@ def _is_undecidable(wreck: Wreck, number: int, content: bytes | None, lost: set[
     is_clipped = len(wrong) <= len(file.data & _outdated_claims(wreck)) and not any(
         any(_block(content, at)) for at in wrong
     )
-    freed = wreck.freed_data(number, file, lost)
-    if all(_block(content, at) in freed and not any(_block(file.content, at)) for at in wrong):
-        return True
-    return (is_clipped and wreck.may_be_forged(number, file.paths, lost)) or wreck.has_former_leaf(file, lost)
+    freed, former = wreck.freed_data(file, lost), wreck.former_range(file, lost)
+
+    def is_kept(at: int) -> bool:
+        got, right = _block(content, at), _block(file.content, at)
+        is_freed = any(place == at and block.startswith(got) for place, block in freed)
+        is_elsewhere = not any(right) or any(_block(other, at).startswith(right) for other in others)
+        return bool(freed) and (is_freed or not any(got)) and is_elsewhere
+
+    return all(at in former or is_kept(at) for at in wrong) or (
+        is_clipped and wreck.may_be_forged(number, file.paths, lost)
+    )
 
 
 def judge(wreck: Wreck, found: dict[str, tuple[int, bytes | None]], report: fsck.Report) -> None:
@@ -376,7 +407,12 @@ def judge(wreck: Wreck, found: dict[str, tuple[int, bytes | None]], report: fsck
         is_right = number in paths and found[paths[number][0]][1] == file.content
         sound_paths = [path for path in file.paths if not path.startswith(tuple(broken))]
         if not file.needs & lost and not file.data & damaged.keys():
-            if not is_right and number in paths and _is_undecidable(wreck, number, found[paths[number][0]][1], lost):
+            others = [each[1] for path, each in found.items() if f"/#{number}." in path] if not is_right else []
+            if (
+                not is_right
+                and number in paths
+                and _is_undecidable(wreck, number, found[paths[number][0]][1], others, lost)
+            ):
                 continue  # GFS-145 still demands a report.
             assert is_right, f"GFS-106 {file.paths} of inode {number} is {'wrong' if number in paths else 'gone'}"
             if number in clipped and wreck.may_be_forged(number, file.paths, lost):
@@ -475,6 +511,8 @@ def hunt(old: Aged, seed: int) -> None:
     for _ in range(rng.choice([1, 1, 2, 3, 8])):
         if is_mutated:
             wreck.mutate(wreck.target())
+        elif has_rewrites(seed // 1000) and rng.random() < 0.7:
+            wreck.hit_index()
         elif old.overwritten and rng.random() < 0.7:
             wreck.hit_image()
         elif old.overwritten and rng.random() < 0.3:
@@ -501,10 +539,14 @@ def hunt(old: Aged, seed: int) -> None:
         raise
 
 
+def has_rewrites(disk_seed: int) -> bool:
+    return disk_seed % 8 == 2
+
+
 def disk_of(seed: int) -> Aged:
     if seed % 20 == 19:
         return stored(STORED[seed // 20 % len(STORED)], seed)
-    return aged(seed, has_guests=seed % 3 != 1)
+    return aged(seed, has_guests=seed % 3 != 1, rewrites=has_rewrites(seed))
 
 
 def run(seed: int, wrecks: int = 10) -> None:

@@ -574,7 +574,7 @@ def test_an_outdated_index_node_loses_the_leaves_that_are_recorded_as_free(
     for at, block in damage.items():
         wreck.image[at * BLOCK : (at + 1) * BLOCK] = block
         wreck.damaged[at] = "older" if any(block) else "zeros"
-    assert wreck.has_former_leaf(wreck.old.model.files[number], set(damage)) == (bitmap != "sound")
+    assert bool(wreck.former_range(wreck.old.model.files[number], set(damage))) == (bitmap != "sound")
     m.mount()
     report, files = m.repaired(damage)
     if bitmap == "sound":
