@@ -3,6 +3,7 @@
 import asyncio
 import errno
 import os
+import select
 import socket
 import struct
 import time
@@ -29,6 +30,7 @@ from corral.real.polling import Polling
 from corral.real.workers import Workers
 from tests.support.gfs.world import World
 from tests.support.plants.beside import caught_by
+from tests.support.real.stories import until
 
 HANDLE, FIRST, BLOCKS = 5, 20, 64
 
@@ -40,9 +42,14 @@ class LoopWorld:
     def spawn(self, coroutine, name):
         self._tasks.append(asyncio.create_task(coroutine))
 
+    async def sleep_until(self, instant):
+        await asyncio.sleep((instant - self.now()) / 1e9)
+
 
 class Rig:
     """Stands for the kernel, the session and the disk's watch. The file's blocks begin at block FIRST of the image."""
+
+    has_left = False
 
     def __init__(self, disk, calls, threads=None):
         self.kernel, ours = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -67,6 +74,9 @@ class Rig:
 
     def may_reply(self):
         return self.has_lease
+
+    def read_from(self, threads, queue_fd):
+        pass
 
     def sample_use(self, file):
         self.hitters.take(0, file)
@@ -279,6 +289,43 @@ def test_a_flush_by_python_does_not_pass_an_error_that_the_loop_has_not_collecte
             finally:
                 rig.loop.completed(rig.loop._calls.collect())
             assert lost == [CACHE_LOST], "DISK-3"
+
+    asyncio.run(body())
+
+
+@pytest.mark.interpreted
+@pytest.mark.parametrize("has_threads", [False, True])
+def test_no_flush_passes_an_error_that_is_on_its_way_to_the_watch(tmp_path, threads_in_c, monkeypatch, has_threads):
+    """The event loop is busy while a read fails in a thread of the disk and a flush ends. It then gets both at once."""
+
+    def stay_busy(rig):
+        until(lambda: rig.disk._workers._done, "the error")
+        if has_threads:
+            rig.sync(2, p.FSYNC_DATA_ONLY)
+            until(lambda: rig.receive() or rig.served or rig.loop.flushing, "the flush")
+        if rig.loop.flushing:
+            select.select([rig.pump._wake], [], [], 60)
+
+    async def body():
+        async with rigged(tmp_path / "image", Transfers, threads=threads_in_c if has_threads else None) as rig:
+            rig.send(1, 0, BLOCK, b"x" * BLOCK)
+            rig.receive()
+            await rig.drained()
+            assert (list(rig.replies()), rig.loop.threads.reading is not None) == ([1], has_threads)
+            identity, lost = Mock(disk_timeout_ns=1 << 60, detect_ns=4, recover_ns=0), []
+            rig.disk.cache = Cache.VOLATILE
+            watched = WatchedDisk(rig.world, rig.disk, lambda: identity, Mock(number=0), Mock(), lost.append)
+            watched.bypass, rig.clearance = rig.loop, watched.clearance
+            monkeypatch.setattr(os, "preadv", Mock(side_effect=[OSError(errno.ENOLINK, "the array restarts"), BLOCK]))
+            reading = asyncio.create_task(watched.read_into(0, [memoryview(bytearray(BLOCK))]))
+            if not has_threads:  # The flush of the loop begins before the error, and that of the threads after it.
+                rig.sync(2, p.FSYNC_DATA_ONLY)
+                rig.receive()
+            asyncio.get_running_loop().call_soon(stay_busy, rig)
+            await asyncio.wait([reading])
+            await rig.drained()
+            assert (rig.replies(), len(rig.served), lost) == ({}, 1, [CACHE_LOST]), "DISK-3"
+            assert reading.exception().errno == errno.EIO
 
     asyncio.run(body())
 

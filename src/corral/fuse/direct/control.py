@@ -31,7 +31,7 @@ class ThreadControl:
         self._pump: Final = pump
         self._session: Final = session
         self._permission: Final = permission
-        self._doubts_left = 0  # The threads serve no flush for so many renewals.
+        self.doubts_left = 0  # Neither the threads nor the loop answer a flush for so many renewals.
 
     def open(
         self, grants: Grants, adopt: Callable[[Grant, Recalled], None], has_news: Callable[[], None]
@@ -88,16 +88,16 @@ class ThreadControl:
         """Passes the conditions of FUSE-12 to the threads. Whatever makes one of them stricter must call this."""
         if self.reading is not None:
             clearance, writes_until, can_flush, sector = self._permission()
-            self.reading.threads.permit(clearance, writes_until, can_flush and not self._doubts_left, sector)
+            self.reading.threads.permit(clearance, writes_until, can_flush and not self.doubts_left, sector)
 
     def renew(self) -> None:
         """Calls `permit` from a timer."""
-        if self._doubts_left:
-            self._doubts_left -= 1
+        if self.doubts_left:
+            self.doubts_left -= 1
         self.permit()
 
     def doubt_disk(self) -> None:
-        """Stops the flushes of the threads before the watch learns of an error (DISK-3). Any thread may call this."""
-        self._doubts_left = DOUBT_RENEWALS
+        """Leaves flushes to the session until the watch has learnt of an error (DISK-3). Any thread may call this."""
+        self.doubts_left = DOUBT_RENEWALS
         if self.table is not None:
             self.table.threads.permit(0, 0, False, 0)

@@ -162,8 +162,8 @@ class DirectLoop:
             self._give_up(calls)
         else:
             self._calls, self._is_open = calls, True
+            self._disk.failing = self.threads.doubt_disk
             if self.threads.open(self._grants, self._adopt, self.take_results) is not None:
-                self._disk.failing = self.threads.doubt_disk
                 self._slots.extend([_Slot(index) for index in range(SLOTS, SLOTS + THREAD_SLOTS)])
         return self._is_open
 
@@ -314,7 +314,7 @@ class DirectLoop:
             self._grants.note_write(grant)
         slot.converts, slot.moved, slot.arrived = False, slot.size, 0
         if slot.opcode == p.FSYNC or slot.is_durable:
-            if not grant.is_active or not self._disk.can_flush or grant.number in self.lost:
+            if not grant.is_active or not self._may_flush() or grant.number in self.lost:
                 return False
             if not self._granter.needs_only_a_flush(grant):
                 return False
@@ -352,6 +352,10 @@ class DirectLoop:
             slot.saved, slot.reads_unit = bytes(self._pump.data(slot.index)[: slot.size]), True
             self._calls.prepare_unit(slot.index, copy.former * BLOCK, slot.moved, False)
         return True
+
+    def _may_flush(self) -> bool:
+        """Returns False after a failed flush, and while another error may be on its way to the watch (DISK-3)."""
+        return self._disk.can_flush and not self.threads.doubts_left
 
     def _clearance(self, *, writes: bool) -> int:
         return 1 if self._watch is None else self._watch.clearance(writes=writes)
@@ -425,8 +429,8 @@ class DirectLoop:
         """Counts and answers a transfer that has succeeded. Returns False if it must not be answered."""
         size, device, grant = slot.size, self._device, slot.grant
         assert grant is not None
-        if (slot.opcode == p.FSYNC or slot.is_durable) and not self._disk.can_flush:
-            return False  # Another flush may have taken the error of this one.
+        if (slot.opcode == p.FSYNC or slot.is_durable) and not self._may_flush():
+            return False  # Another request may have taken the error of this one.
         if slot.opcode == p.READ:
             self.reads += 1
             self.read_bytes += size
