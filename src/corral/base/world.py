@@ -289,6 +289,9 @@ class Cache(Enum):
 class OpenedDisk(Disk, Protocol):
     """A disk of a World, with the facts that are necessary to repeat its failed requests."""
 
+    repeating: Callable[[OSError], None]
+    """The disk calls this with the error of a read that it repeats by itself, and whose caller may see no error."""
+
     @property
     def cache(self) -> Cache: ...
 

@@ -106,6 +106,14 @@ class Rig:
     def note_failure(self, error):
         self.doubts += 1
 
+    def watch_volatile_cache(self):
+        """Returns a real watch of the disk, and the list of the causes for which it ends the mount."""
+        identity, lost = Mock(disk_timeout_ns=1 << 60, detect_ns=4, recover_ns=0), []
+        self.disk.cache = Cache.VOLATILE
+        watched = WatchedDisk(self.world, self.disk, lambda: identity, Mock(number=0), Mock(), lost.append)
+        watched.bypass, self.clearance = self.loop, watched.clearance
+        return watched, lost
+
     def falsify(self, *results):
         """Holds the results back until there are as many as `results`. Reports those in their place, in the order of
         the requests."""
@@ -312,10 +320,7 @@ def test_no_flush_passes_an_error_that_is_on_its_way_to_the_watch(tmp_path, thre
             rig.receive()
             await rig.drained()
             assert (list(rig.replies()), rig.loop.threads.reading is not None) == ([1], has_threads)
-            identity, lost = Mock(disk_timeout_ns=1 << 60, detect_ns=4, recover_ns=0), []
-            rig.disk.cache = Cache.VOLATILE
-            watched = WatchedDisk(rig.world, rig.disk, lambda: identity, Mock(number=0), Mock(), lost.append)
-            watched.bypass, rig.clearance = rig.loop, watched.clearance
+            watched, lost = rig.watch_volatile_cache()
             monkeypatch.setattr(os, "preadv", Mock(side_effect=[OSError(errno.ENOLINK, "the array restarts"), BLOCK]))
             reading = asyncio.create_task(watched.read_into(0, [memoryview(bytearray(BLOCK))]))
             if not has_threads:  # The flush of the loop begins before the error, and that of the threads after it.
@@ -326,6 +331,23 @@ def test_no_flush_passes_an_error_that_is_on_its_way_to_the_watch(tmp_path, thre
             await rig.drained()
             assert (rig.replies(), len(rig.served), lost) == ({}, 1, [CACHE_LOST]), "DISK-3"
             assert reading.exception().errno == errno.EIO
+
+    asyncio.run(body())
+
+
+@pytest.mark.interpreted
+@pytest.mark.parametrize("number", [errno.ETIMEDOUT, errno.EAGAIN])
+def test_the_watch_learns_of_the_error_of_a_short_read_whose_repeat_succeeds(tmp_path, number):
+    async def body():
+        async with rigged(tmp_path / "image", Transfers) as rig:
+            rig.send(1, 0, BLOCK, b"x" * BLOCK)
+            rig.receive()
+            await rig.drained()
+            watched, lost = rig.watch_volatile_cache()
+            queue = rig.disk._reads.queue
+            collect, queue.collect = queue.collect, lambda: [(slot, -number) for slot, _ in collect()]
+            await asyncio.gather(watched.read(0, BLOCK), return_exceptions=True)
+            assert lost == ([] if number == errno.EAGAIN else [CACHE_LOST]), "DISK-3"
 
     asyncio.run(body())
 

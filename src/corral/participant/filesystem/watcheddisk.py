@@ -114,6 +114,7 @@ class WatchedDisk:
         self.bypass: Bypass | None = None
         self._bypassed = 0  # the number of the bypass's writes that `_unflushed` knows of
         hold.writers.append(self._is_writing)
+        disk.repeating = self.note_failure
 
     def _is_writing(self) -> bool:
         self._clearance_changed()  # A hold has begun (DISK-1).

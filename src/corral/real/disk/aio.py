@@ -24,6 +24,7 @@ from corral.real.workers import Ended
 SLOTS: Final = 32
 SLOT_SIZE: Final = 64 << 10  # bytes; a longer read gains nothing
 _UNSUPPORTED: Final = (errno.EOPNOTSUPP, errno.EINVAL)
+_NOT_BEGUN: Final = (errno.EAGAIN, *_UNSUPPORTED)
 
 # io_setup, io_destroy, io_submit, io_getevents of asm/unistd.h. Other machines use threads.
 _CALLS: Final = {"x86_64": (206, 207, 209, 208), "aarch64": (0, 1, 2, 4), "riscv64": (0, 1, 2, 4)}
@@ -125,7 +126,8 @@ class DirectReads:
     def read(self, fd: int, offset: int, length: int, ended: Ended) -> "asyncio.Future[bytearray | None] | None":
         """Starts a read and returns its future, or None if this read cannot take this way now. The future's result is
         None if the read failed, was short or would have had to wait: the same read in a thread then waits, or shows the
-        error. `ended` is called when the read has ended, also if the awaiting task was cancelled before."""
+        error. `ended` is called when the read has ended, also if the awaiting task was cancelled before. It gets the
+        error of a read that has reached the disk."""
         queue = self.queue
         if not self._supported or not self._free or length > SLOT_SIZE:
             return None
@@ -145,7 +147,7 @@ class DirectReads:
             os.eventfd_read(self._eventfd)
         except BlockingIOError:
             return
-        all_ended: list[Ended] = []
+        all_ended: list[tuple[Ended, OSError | None]] = []
         for slot, result in self.queue.collect():
             future, length, ended = self._waiting.pop(slot)
             if -result in _UNSUPPORTED:  # a device may refuse the flag only when it gets the request
@@ -154,9 +156,10 @@ class DirectReads:
                 at = slot * SLOT_SIZE
                 future.set_result(bytearray(self._memory[at : at + length]) if result == length else None)
             self._free.append(slot)
-            all_ended.append(ended)
-        for ended in all_ended:  # the last one may close this object
-            ended(None, False)
+            has_failed = result < 0 and -result not in _NOT_BEGUN
+            all_ended.append((ended, OSError(-result, os.strerror(-result)) if has_failed else None))
+        for ended, error in all_ended:  # the last one may close this object
+            ended(error, False)
 
     def close(self) -> None:
         """Releases the kernel's context. No read may be under way."""

@@ -122,6 +122,7 @@ class RealDisk:
         """Called when the file is closed, so that no transfer is under way and none can begin."""
         self.failing: Callable[[], None] = _no_listener
         """Called at once, in any thread, when a transfer or a flush has failed."""
+        self.repeating: Callable[[OSError], None] = lambda _error: None
         self._failed: OSError | None = None  # error of a flush or of a cancelled write: from then on every flush fails
 
     @property
@@ -179,7 +180,7 @@ class RealDisk:
         if offset + length > self._size:
             await self._check_end(offset, length)
         if self._reads is not None:
-            quick = self._reads.read(self._fd, offset, length, self._ended)
+            quick = self._reads.read(self._fd, offset, length, self._short_read_ended)
             if quick is not None:
                 self._began()
                 content: bytearray | None = await quick
@@ -290,6 +291,12 @@ class RealDisk:
             self._quiet.set()
             if self._closed:
                 self._close()
+
+    def _short_read_ended(self, error: BaseException | None, cancelled: bool) -> None:
+        if isinstance(error, OSError):
+            self.failing()
+            self.repeating(error)
+        self._ended(error, cancelled)
 
     def _write_ended(self, error: BaseException | None, cancelled: bool) -> None:
         self._writing -= 1
