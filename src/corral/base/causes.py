@@ -373,8 +373,8 @@ class LateMembers(WaitCause, frozen=True, tag="late_members"):
 
     def phrase(self, label: Label = str) -> str:
         return (
-            f"node {', '.join(map(label, self.nodes))} to return after the outage of the network; the other nodes go "
-            f"on in at most {self.seconds:.0f} s"
+            f"node {', '.join(map(label, self.nodes))} to return after the outage; the other nodes go on without "
+            f"it in {self.seconds:.0f} s"
         )
 
 

@@ -3,9 +3,9 @@
 The ports of a switch return one by one. A quorate view without a member ends that member's mounts and guests, so the
 coordinator waits for the rest. A member that has died during the outage costs the others that wait.
 
-CMAN-25  After an outage, a quorate view leaves out a member of the last one only when a quorum has waited for it as
-         long as the outage has lasted, at least for `form` and at most for `rejoin`. If a node of that view lacks the
-         flag PATIENT, the wait is `form`.
+CMAN-25  After a loss of the quorum, a view of several nodes with a member that has not restarted leaves out another
+         member only after a wait. That is as long as its coordinator has been without a quorum, at least `form` and at
+         most `rejoin`. It is `form` if a node of the view lacks the flag PATIENT.
 """
 
 from typing import Final, final
@@ -33,6 +33,8 @@ class LateMembers:
         self._outage_ns: Nanoseconds = 0  # the time without a quorum, less the wait
         self._waited_ns: Nanoseconds = 0
         self._had_quorum = False
+        # This node has stopped for a view without a quorum. If its state disk is away too, it cannot install that view.
+        self._is_cut_off = False
         self._counted_at: Instant = now
 
     def count(self, now: Instant) -> None:
@@ -44,11 +46,13 @@ class LateMembers:
             self._waited_ns += passed
         else:
             self._outage_ns += passed
+        self._is_cut_off &= self._local.stopped
         self._had_quorum = self._has_quorum()
         self.nodes, self.left_ns = (), 0
 
     def look_at(self, target: WantedView | None) -> None:
         """Sets `nodes` and `left_ns` for the view that this node wants now."""
+        self._is_cut_off |= target is not None and not target.quorate
         self.nodes = self._missing(target) if target is not None and self.may_delay(target) else ()
         self.left_ns = max(0, self._limit_ns(target) - self._waited_ns) if target is not None and self.nodes else 0
 
@@ -58,20 +62,18 @@ class LateMembers:
         newest = self._local.newest
         if newest is None or not target.quorate or self._has_quorum():
             return False
+        if len(target.members) == 1:
+            return False  # One of two nodes has fenced the other, or no link was needed for this quorum.
         has_survivor = any(member in newest.members for member in target.members)
         return has_survivor and not {member.node for member in target.members}.issuperset(newest.nodes)
 
     def _has_quorum(self) -> bool:
-        return self._local.view is not None and self._local.view.quorate
+        return self._local.view is not None and self._local.view.quorate and not self._is_cut_off
 
     def _missing(self, target: WantedView) -> tuple[NodeId, ...]:
-        """Returns the members that may still return. There are none unless the quorum comes from the return of a link,
-        and not from the vote of a node that has restarted, or from the second vote of two."""
+        """Returns the members that may still return: those that have neither left nor restarted."""
         local, peers = self._local, self._peers
         assert local.newest is not None
-        present = () if local.view is None else local.view.nodes
-        if not any(member.node in local.newest.nodes and member.node not in present for member in target.members):
-            return ()
         settled = {*target.members, *peers.leavers(), *local.state.left}
         return tuple(
             member.node

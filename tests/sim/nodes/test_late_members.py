@@ -38,6 +38,27 @@ def test_no_node_is_lost_when_the_ports_return_one_by_one(seed):
     harness.run(seed, body)
 
 
+@pytest.mark.parametrize("outage", [20, 45])
+def test_no_node_is_lost_when_the_state_disks_were_away_too(outage):
+    """Hosts that boot from the network cannot install a view during the outage, so their last view is still quorate."""
+
+    async def body(sim):
+        patient = fencing((1, 2, 3), seconds=600)
+        cluster = WatchedCluster(sim, 3, dict.fromkeys(patient.nodes, patient))
+        await cluster.run_for(5)
+        writers, rules = set(cluster.writers), isolate_all(sim, cluster)
+        for number in cluster.numbers:
+            sim.machines[f"n{number}"].state("corrald")._files["cman"].free_at = sim.now + outage * SECOND
+        await cluster.run_for(outage - 2)
+        sim.network.heal(rules[1] + rules[2])
+        await cluster.run_for(7)
+        sim.network.heal(rules[3])
+        await cluster.run_for(15)
+        assert (cluster.all_write(), set(cluster.writers), cluster.fenced_at) == (True, writers, {})
+
+    harness.run(1, body)
+
+
 def test_the_wait_is_shown_and_ends_before_the_watchdogs_end_the_writers():
     async def body(sim):
         cluster = WatchedCluster(sim)

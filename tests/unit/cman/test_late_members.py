@@ -125,19 +125,50 @@ def test_a_watchdog_ends_the_wait_and_no_returned_node_is_left_out(node):
     assert serving(bench) == (1, 2, 3, 4)
 
 
-def test_the_vote_of_a_restarted_node_makes_a_quorum_at_once():
+def test_a_quorum_of_restarted_nodes_waits_for_no_member():
+    bench = after_outage()
+    for node in (1, 2):
+        bench.kill(node)
+        bench.start(node, incarnation=11)
+    bench.sleep(LONG)
+    connect(bench, 1, 2)
+    bench.sleep(TIMING.settle_ns)
+    assert serving(bench) == (1, 2)
+
+
+def test_a_lone_member_and_a_newcomer_wait_for_the_other_member():
     bench = Bench().whole()
     bench.kill(3)
-    bench.kill(2)
     bench.sleep(LONG)
-    bench.quiet = {2}
-    bench.start(2, incarnation=11)
-    bench.link_all()
+    cut(bench, LONG)
+    bench.start(3, incarnation=11)
+    connect(bench, 1, 3)
+    expect_quorum_after(bench, REJOIN, 1, 3)
+
+
+def test_the_wait_holds_when_a_vote_completes_the_quorum_of_returned_members():
+    """Node 3 is quiet after its restart. Any node is quiet until its provider reports a quorum."""
+    bench = after_outage(nodes=5)
+    bench.kill(3)
+    bench.quiet = {3}
+    bench.start(3, incarnation=11)
+    connect(bench, 1, 2, 3)
     bench.sleep(TIMING.guard_ns)
     bench.quiet = set()
     bench.tell_links()
-    bench.sleep(TIMING.settle_ns)
-    assert serving(bench) == (1, 2)
+    expect_quorum_after(bench, REJOIN, 1, 2, 3)
+
+
+def test_the_wait_holds_when_a_newcomer_completes_the_quorum_of_returned_members():
+    bench = Bench(5).whole()
+    bench.kill(5)
+    bench.sleep(LONG)
+    cut(bench, LONG)
+    bench.start(5, incarnation=11)
+    connect(bench, 1, 2)
+    bench.sleep(SECOND)
+    connect(bench, 1, 2, 5)
+    expect_quorum_after(bench, REJOIN, 1, 2, 5)
 
 
 def test_no_quorum_waits_for_a_node_that_has_left():
