@@ -187,7 +187,10 @@ class Life:
             fallocate(self.m, path, first, count, FALLOC_PUNCH_HOLE | FALLOC_KEEP_SIZE)
             self.m.sync()
             for block in range(first, first + self.rng.choice([0, count, count]), 2):
-                self.write(path, self.text(BLOCK), block * BLOCK)
+                tree = self.m.volume.inodes.known(self.m.ino(path)).extents
+                is_full = tree is not None and (tree.height, tree.root.count) == (fmt.HEIGHT_MAX, extent.ROOT_ITEMS)
+                if not is_full:
+                    self.write(path, self.text(BLOCK), block * BLOCK)
         self.m.sync()
 
     def size_of(self, index: int) -> int:

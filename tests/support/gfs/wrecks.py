@@ -15,7 +15,6 @@ GFS-145  A file that differs from its model is named, or the report says that fi
 import sys
 import time
 import traceback
-from collections.abc import Iterable
 from contextlib import suppress
 from errno import ENODATA
 from io import BytesIO
@@ -222,37 +221,21 @@ class Wreck:
         bitmaps = range(header, fmt.RGRP_HEAD.read(self.old.image, header * BLOCK + fmt.HEADER_SIZE)["data0"])
         return not lost.isdisjoint(bitmaps) and self.recorded(number, lost) != state
 
-    def _hidden_nodes(self, file: File, among: Iterable[int], lost: set[int]) -> list[int]:
-        """Returns the freed nodes of a file that are still sound, and that the bitmap no longer shows as free. A node
-        has no time, so nothing tells them from the others."""
-        own = _block(self.old.image, min(file.index))
-        freed = set(self.blocks[fmt.EXTENT_NODE]).intersection(among) - file.index - file.needs - lost
-        blocks = {at: _block(self.old.image, at) for at in freed}
-        stamped = [at for at, block in blocks.items() if owner_of(block) == owner_of(own)]
-        return [
-            at
-            for at in sorted(stamped)
-            if (blocks[at][48:64] == own[48:64] or bytes(16) in (blocks[at][48:64], own[48:64]))
-            and self.has_lost_state(at, fmt.FREE, lost)
-        ]
-
     def former_range(self, file: File, lost: set[int]) -> set[int]:
-        """Returns the blocks of a file that a freed node below an outdated index node has, or has displaced."""
-        found: set[int] = set()
-        for parent in filter(self.is_outdated, file.index):
-            for at in self._hidden_nodes(file, owned(self.image, parent) or (), lost):
-                former = mapping(self.old.image, at).keys()
-                span = set(range(min(former, default=0), max(former, default=-1) + 1))
-                leaves = (mapping(self.old.image, leaf) for leaf in file.needs & set(self.blocks[fmt.EXTENT_NODE]))
-                found |= span.union(*(each for each in leaves if each and span & set(range(min(each), max(each) + 1))))
-        return found
+        """Returns the blocks of a file that a freed node has or displaces, if an outdated index node leads to it and
+        the bitmap no longer shows that it is free. A node has no time, so nothing tells it from the others."""
+        image, nodes, found = self.old.image, set(self.blocks.get(fmt.EXTENT_NODE, ())), set()
 
-    def freed_data(self, file: File, lost: set[int]) -> set[tuple[int, bytes]]:
-        """Returns the blocks, with their places in the file, of the freed leaves that only a search would find."""
-        nodes = self._hidden_nodes(file, self.blocks[fmt.EXTENT_NODE], lost) if file.index & lost else ()
-        return {
-            (at, _block(self.image, block)) for node in nodes for at, block in mapping(self.old.image, node).items()
-        }
+        def span(node: int) -> set[int]:
+            places = mapping(image, node)
+            return set(range(min(places, default=0), max(places, default=-1) + 1))
+
+        for parent in filter(self.is_outdated, file.index):
+            for at in nodes.intersection(owned(self.image, parent) or ()) - file.index - file.needs - lost:
+                is_own = owner_of(_block(image, at)) == owner_of(_block(image, parent))
+                if is_own and self.has_lost_state(at, fmt.FREE, lost):
+                    found |= span(at).union(*(span(leaf) for leaf in file.needs & nodes if span(leaf) & span(at)))
+        return found
 
     def may_be_forged(self, number: int, paths: list[str], lost: set[int]) -> bool:
         """Returns whether nothing proves that corral, and not a guest, wrote this dinode. It has no fsid, no bitmap or
@@ -369,26 +352,33 @@ def _may_be_doubted(wreck: Wreck, number: int, file: File) -> bool:
     return (has_leaves or has_old_node) and bool(file.data & _outdated_claims(wreck))
 
 
-def _is_undecidable(wreck: Wreck, number: int, content: bytes | None, others: list[bytes], lost: set[int]) -> bool:
-    """Returns whether an intact file differs from its model only as far as the disk does not show what is right.
-    `others` has its second versions."""
-    file = wreck.old.model.files[number]
+def _is_undecidable(
+    wreck: Wreck, number: int, found: dict[str, tuple[int, bytes | None]], report: fsck.Report, lost: set[int]
+) -> bool:
+    """Returns whether an intact file differs from its model only as far as the disk does not show what is right."""
+    file, content = wreck.old.model.files[number], dict(found.values()).get(number)
     if content is None or len(content) != len(file.content):
         return False
     wrong = [at for at in range(len(content) // BLOCK + 1) if _block(content, at) != _block(file.content, at)]
     is_clipped = len(wrong) <= len(file.data & _outdated_claims(wreck)) and not any(
         any(_block(content, at)) for at in wrong
     )
-    freed, former = wreck.freed_data(file, lost), wreck.former_range(file, lost)
-
-    def is_kept(at: int) -> bool:
-        got, right = _block(content, at), _block(file.content, at)
-        is_freed = any(place == at and block.startswith(got) for place, block in freed)
-        is_elsewhere = not any(right) or any(_block(other, at).startswith(right) for other in others)
-        return bool(freed) and (is_freed or not any(got)) and is_elsewhere
-
-    return all(at in former or is_kept(at) for at in wrong) or (
-        is_clipped and wreck.may_be_forged(number, file.paths, lost)
+    if is_clipped and wreck.may_be_forged(number, file.paths, lost):
+        return True
+    wrong = sorted(set(wrong) - wreck.former_range(file, lost))
+    own = [each for each in report.findings if each.block == number or each.path == f"/lost+found/#{number}"]
+    if wrong and (not file.index & lost or len(lost) < 2 or not any(each.code == "doubtful" for each in own)):
+        return False
+    # A block is in a second version, unless a found file has claimed it.
+    versions = [data for path, (_, data) in found.items() if path.startswith(f"/lost+found/#{number}.")]
+    claimed = [
+        data for path, (_, data) in found.items() if data and path.startswith("/lost+found/") and "." not in path
+    ]
+    return any("no room to keep" in each.message for each in own) or all(
+        not any(block := _block(file.content, at))
+        or any(_block(data, at).startswith(block) for data in versions)
+        or any(block in data for data in claimed)
+        for at in wrong
     )
 
 
@@ -407,12 +397,7 @@ def judge(wreck: Wreck, found: dict[str, tuple[int, bytes | None]], report: fsck
         is_right = number in paths and found[paths[number][0]][1] == file.content
         sound_paths = [path for path in file.paths if not path.startswith(tuple(broken))]
         if not file.needs & lost and not file.data & damaged.keys():
-            others = [each[1] for path, each in found.items() if f"/#{number}." in path] if not is_right else []
-            if (
-                not is_right
-                and number in paths
-                and _is_undecidable(wreck, number, found[paths[number][0]][1], others, lost)
-            ):
+            if not is_right and _is_undecidable(wreck, number, found, report, lost):
                 continue  # GFS-145 still demands a report.
             assert is_right, f"GFS-106 {file.paths} of inode {number} is {'wrong' if number in paths else 'gone'}"
             if number in clipped and wreck.may_be_forged(number, file.paths, lost):

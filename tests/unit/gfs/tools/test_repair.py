@@ -75,6 +75,23 @@ def test_an_old_name_restores_no_file_whose_dinode_a_later_one_has_used() -> Non
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    "seed",
+    [
+        pytest.param(173902458007, id="an outdated bitmap has the real leaves as free"),
+        pytest.param(173902434004, id="freed leaves behind the end use up the count"),
+        pytest.param(200114020, id="a leaf that moved to another index node makes the count right"),
+        pytest.param(100058023, id="an outdated index node hides a leaf beside a lost one"),
+        pytest.param(100154006, id="an outdated index node leads to the freed version of a leaf"),
+        pytest.param(300146006, id="freed index nodes use up the count"),
+        pytest.param(100034001, id="an index node has its former content as a leaf"),
+    ],
+)
+def test_a_wrong_choice_of_leaves_loses_no_data(seed: int) -> None:
+    wrecks.hunt(wrecks.disk_of(seed // 1000), seed)
+
+
+@pytest.mark.slow
 def test_the_root_of_an_earlier_filesystem_names_no_file() -> None:
     wreck = Wreck(wrecks.disk_of(107), Random(1))
     wreck.damage("former", next(iter(wreck.old.model.directories)))

@@ -1,28 +1,34 @@
-"""Keeps the data of found leaves that another leaf for the same range has displaced (GFS-106).
+"""Keeps the data of the found leaves that a damaged file has not got (GFS-106).
 
-Without the index and the bitmap, nothing shows which of two such leaves was freed. The damaged file can have only one,
-so the other one makes a second file in lost+found, with its data at the same offsets.
+If both an index node and a bitmap are lost or outdated, nothing shows which leaves of a file were freed, and the choice
+may be wrong. So the other leaves make a second file in lost+found, with their data at the same offsets.
 """
 
 from bisect import insort
 from collections.abc import Iterator
+from contextlib import suppress
 
 from corral.gfs.cache.inode import S_IFREG
+from corral.gfs.disk import format as fmt
 from corral.gfs.disk.extentnode import MARK, NUMBER, Extent
+from corral.gfs.disk.format import BlockDamaged
 from corral.gfs.tools.fsck import lostfound
 from corral.gfs.tools.fsck.claims import Range, divide, merged, overlaps
-from corral.gfs.tools.fsck.extents import FoundExtents
+from corral.gfs.tools.fsck.extents import FoundExtents, decode_node
 from corral.gfs.tools.fsck.groups import Groups
 from corral.gfs.tools.fsck.names import REGULAR, Name
+from corral.gfs.tools.fsck.parts import items_of
+from corral.gfs.tools.fsck.scan import Found
 from corral.gfs.tools.fsck.survey import NO_FAMILY, Survey
 from corral.gfs.tools.fsck.walk import Walk
 
 
-async def keep_alternatives(survey: Survey, groups: Groups, walk: Walk, orphans: bytearray) -> None:
-    """Call it when all other files have their blocks, because most displaced leaves are freed ones."""
-    room = lostfound.room(groups, orphans) if survey.displaced else 0
-    for owner, leaves in sorted(survey.displaced.items()):
-        for version in _versions(leaves):
+async def keep_alternatives(survey: Survey, groups: Groups, walk: Walk, found: Found, orphans: bytearray) -> None:
+    """Call it when all other files have their blocks, because most of these leaves are freed ones."""
+    owners = sorted((survey.unconfirmed | survey.guessed) & found.all_nodes.keys())
+    room = lostfound.room(groups, orphans) if owners else 0
+    for owner in filter(survey.is_entered, owners):
+        for version in _versions(await _left_out(survey, groups, owner, found.all_nodes[owner])):
             place = next(filter(survey.is_unclaimed, version), 0)  # The block of a leaf becomes the dinode.
             extents = _unclaimed(survey, [item for items in version.values() for item in items], place)
             if not extents:
@@ -44,6 +50,19 @@ async def keep_alternatives(survey: Survey, groups: Groups, walk: Walk, orphans:
             await walk.enter_parts(await survey.reader.parts(place))
             survey.give(place, extents, NO_FAMILY)
             orphans.extend(entry.pack())
+
+
+async def _left_out(survey: Survey, groups: Groups, owner: int, nodes: list[int]) -> dict[int, list[Extent]]:
+    """Returns the extents of each found leaf that may be in use, although its file does not have it."""
+    blocks, leaves = survey.blocks, {}
+    formal = (await blocks.head(owner))["formal"]
+    for number in nodes:
+        with suppress(BlockDamaged):
+            if number not in survey.replaced and not await groups.shows_free(number):
+                node = decode_node(bytes(await blocks.read(number, fmt.EXTENT_NODE, owner)), owner, blocks.end)
+                if not node.level and node.stamp[0] in (0, formal):
+                    leaves[number] = items_of(node)
+    return leaves
 
 
 def _versions(leaves: dict[int, list[Extent]]) -> Iterator[dict[int, list[Extent]]]:

@@ -190,12 +190,6 @@ class FoundExtents:
             self._survey.doubts[number] = UNMARKED
         return kept, refused
 
-    def _displace(self, owner: int, leaf: Candidate) -> bool:
-        """Notes a leaf whose range the file has from another one. Returns whether it may be the right one."""
-        if not leaf.is_free:
-            self._survey.displaced.setdefault(owner, {})[leaf.number] = leaf.items
-        return not leaf.is_free
-
     async def of_lost(self, number: int, stamp: Stamp, family: tuple[int, int]) -> list[Extent]:
         """Returns the extents of a file whose dinode is lost. A field of `stamp` is 0 if it is lost too."""
         extents: list[Extent] = []
@@ -205,11 +199,7 @@ class FoundExtents:
         self._survey.replaced.update(filter(self._groups.trusts, inner))
         for leaf in leaves:
             formal = formal or leaf.formal
-            if leaf.is_free or leaf.formal not in (0, formal):
-                continue
-            if overlaps(*leaf.span, spans):
-                self._displace(number, leaf)
-            else:
+            if not leaf.is_free and leaf.formal in (0, formal) and not overlaps(*leaf.span, spans):
                 insort(spans, leaf.span)
                 kept = (await self._take(number, leaf, family))[0]
                 if not leaf.is_current:
@@ -231,6 +221,9 @@ class FoundExtents:
         findings, inode, tree = self._survey.findings, parts.inode, parts.tree
         lacks_nodes = bool(tree.gaps) or tree.hides_leaves
         leaves, inner = await self._candidates(inode.number, inode.stamp, tree.nodes) if lacks_nodes else ([], [])
+        # A truncation may have freed a leaf behind the end. A leaf in the place of a lost index node may be outdated.
+        indexes = {gap.error.number for gap in tree.gaps if gap.level > 0}
+        leaves.sort(key=lambda leaf: leaf.span[0] * BLOCK >= inode.size or leaf.number in indexes)
         lost_nodes = sum(gap.level >= 0 for gap in tree.gaps) + len(inner) * any(gap.level > 1 for gap in tree.gaps)
         lacking = inode.blocks - parts.blocks - lost_nodes
         mapped = merged([(logical, logical + count) for logical, _, count in tree.items])
@@ -255,14 +248,17 @@ class FoundExtents:
             if overlaps(first, end, mapped):
                 continue
             if overlaps(first, end, spans):
-                has_chosen |= is_wanted and self._displace(inode.number, leaf)
+                # The count may be right with either of the two leaves.
+                has_chosen |= is_wanted and not await self._groups.shows_free(leaf.number)
                 continue
             is_unsure = is_wanted and leaf.number not in in_use
+            # Freed nodes can use up the count. It then is no reason to leave a hole where a leaf fits.
+            may_exceed = lacking < 0 and first * BLOCK < inode.size and not await self._groups.shows_free(leaf.number)
             if is_unsure and not has_waited and leaf.blocks >= lacking and leaf not in old:
                 # This leaf has more blocks than the file lacks, so it may have been freed. It is tried again last.
                 waiting.append((leaf, True))
                 has_chosen |= not leaf.is_free
-            elif (is_wanted and lacking > 0) or (leaf.number in in_use and lacking + lost_nodes > 0):
+            elif (is_wanted and (lacking > 0 or may_exceed)) or (leaf.number in in_use and lacking + lost_nodes > 0):
                 kept, refused = await self._take(inode.number, leaf, parts.family)
                 unproven += [] if leaf.is_current else kept
                 insort(spans, leaf.span)
@@ -279,6 +275,7 @@ class FoundExtents:
             self._survey.lacks_children = True
         if lacking or old or has_chosen:  # Otherwise the number of blocks in the dinode confirms the leaves.
             self._survey.guess(inode.number, unproven)
+            self._survey.unconfirmed.add(inode.number)
         if lacking and self._history.may_lack_replay():  # A lost commit may have freed the missing node, and more.
             self._survey.guess(inode.number, tree.items + added)
         if tree.misplaced or tree.hides_leaves:
@@ -307,9 +304,8 @@ class FoundExtents:
             spans = merged([(logical, logical + count) for logical, _, count in survey.files[number]])
             added: list[Extent] = []
             for leaf in leaves:
-                if overlaps(*leaf.span, spans):
-                    self._displace(number, leaf)
-                elif not (await self._usable(leaf.items, family, is_sure=False, is_current=True))[1]:
+                refused = (await self._usable(leaf.items, family, is_sure=False, is_current=True))[1]
+                if not refused and not overlaps(*leaf.span, spans):
                     insort(spans, leaf.span)
                     added += (await self._take(number, leaf, family))[0]
             survey.give(number, added, family)

@@ -226,6 +226,11 @@ class Groups:
         return True in a wide search."""
         return self._survey.claims.index_of(number) not in self.doubted and await self.state(number) == USED
 
+    async def shows_free(self, number: int) -> bool:
+        """Returns whether a block is recorded as free, by a bitmap that is trusted or that the totals confirm."""
+        is_credible = self.trusts(number) or self.is_confirmed(self._survey.claims.index_of(number))
+        return is_credible and await self.state(number) == FREE
+
     async def shows_removal(self, number: int) -> bool:
         """Returns whether a sound bitmap records no dinode in this block, and no journal has a newer bitmap."""
         return self._survey.claims.index_of(number) not in self.outdated and await self.state(number) in (FREE, USED)

@@ -64,7 +64,7 @@ def names_in_leaf(block: bytes) -> list[Name]:
 @final
 class Found:
     """The blocks that a scan has found. `attributes`, `leaves` and `nodes` map each inode to the blocks that name it as
-    their owner."""
+    their owner. An entry of `nodes` is removed when its file is completed, and `all_nodes` keeps it."""
 
     def __init__(self) -> None:
         self.dinodes: Final[array[int]] = array("Q")
@@ -73,6 +73,7 @@ class Found:
         self.attributes: Final[dict[int, list[int]]] = {}
         self.leaves: Final[dict[int, list[int]]] = {}
         self.nodes: Final[dict[int, list[int]]] = {}
+        self.all_nodes: Final[dict[int, list[int]]] = {}
 
     def add(self, number: int, block: bytes) -> None:
         kind = kind_of(block)
@@ -81,8 +82,11 @@ class Found:
             self.quotas.append(number)
         elif kind == fmt.XATTR:
             self.attributes.setdefault(owner_of(block), []).append(number)
-        elif kind in (fmt.LEAF, fmt.EXTENT_NODE):
-            (self.leaves if kind == fmt.LEAF else self.nodes).setdefault(owner_of(block), []).append(number)
+        elif kind == fmt.LEAF:
+            self.leaves.setdefault(owner_of(block), []).append(number)
+        elif kind == fmt.EXTENT_NODE:
+            nodes = self.nodes[owner_of(block)] = self.all_nodes.setdefault(owner_of(block), [])
+            nodes.append(number)
 
 
 async def _hidden(survey: Survey, groups: Groups, history: History, claimed: list[int]) -> list[int]:

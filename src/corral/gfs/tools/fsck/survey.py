@@ -92,7 +92,9 @@ class Survey:
         self.directories: Final[dict[int, dict[bytes, Name]]] = {}
         self.files: Final[dict[int, list[Extent]]] = {}
         self.replaced: Final[set[int]] = set()  # New trees replace these found nodes, so to free them is no loss.
-        self.displaced: Final[dict[int, dict[int, list[Extent]]]] = {}  # by file and leaf (alternatives.py)
+        self.unconfirmed: Final[set[int]] = (
+            set()
+        )  # The counts of blocks do not confirm the found leaves of these files.
         self.covered: Final[set[int]] = set()  # These sound nodes of damaged files lie in blocks that others claim.
         # This maps each file whose name comes from an old image of a directory in a journal to that directory.
         self.with_old_names: Final[dict[int, int]] = {}

@@ -257,7 +257,7 @@ class Repair:
                 await doubt_restored(walked.survey, walked.groups)
                 await doubt_old_names(walked.survey, walked.groups, history)
                 await replacements.enter(walked.walk, orphans)  # The calls above must not see these claims.
-                await keep_alternatives(walked.survey, walked.groups, walked.walk, orphans)
+                await keep_alternatives(walked.survey, walked.groups, walked.walk, found, orphans)
                 await give_up_images(walked.survey, history)
                 return walked, orphans
             self._begin_again(journals, count)
