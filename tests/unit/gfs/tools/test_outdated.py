@@ -207,6 +207,35 @@ def test_of_two_found_leaves_for_the_same_range_both_are_kept_in_doubt(has_dinod
         assert content[at : at + BLOCK] in (files[first][at : at + BLOCK], files[second][at : at + BLOCK]), "GFS-106"
 
 
+@pytest.mark.parametrize("has_totals", [True, False])
+@pytest.mark.parametrize("has_dinode", [True, False])
+def test_a_freed_leaf_costs_no_leaf_that_an_old_bitmap_has_as_free(has_dinode: bool, has_totals: bool) -> None:
+    """The two leaves have the same size and other ranges. Another file has used a block of the freed one."""
+    m = Lun()
+    m.touch("other")
+    number = m.thin("image", b"A", 16)
+    m.truncate("image", 40 * BLOCK)
+    m.remount()
+    old = {each.number: m.block(each.number) for each in m.volume.rgrps}
+    m.trim("image", 8, 8)
+    for block in range(32, 40, 2):
+        m.write("image", b"B" * BLOCK, block * BLOCK)
+    m.remount()
+    m.write("other", b"X" * BLOCK)
+    m.sync()
+    m.trim("image", 30, 1)  # So the totals contradict the old bitmap.
+    m.truncate("other", 0)
+    m.forget()
+    m.forget()
+    m.remount()
+    lost = [*owned(m.disk.content, number), *[number] * (not has_dinode)]
+    lost += [m.volume.system[b"statfs"][1]] * (not has_totals)
+    files = m.repaired(old | dict.fromkeys(lost, fmt.ZERO_BLOCK))[1]
+    assert b"X" not in files.get("/image", b""), "GFS-144"
+    if has_dinode or has_totals:  # Otherwise nothing gives a reason to search the free blocks.
+        assert sum(content.count(b"B") for content in files.values()) >= 4 * BLOCK, "GFS-106"
+
+
 def test_a_file_gets_no_extra_leaf_behind_its_end() -> None:
     m = Lun()
     number = m.thin("image", b"A", 16)

@@ -2,7 +2,8 @@
 
 The leaves of one tree cover ranges of the file that do not overlap. A leaf that was freed long ago may look as good as
 one in use, so the leaves are taken in the order of the evidence for them, until the file has as many blocks as its
-dinode counts. The stamp in each node keeps out the nodes of earlier files in the same dinode.
+dinode counts. The file is in doubt unless a bitmap shows that they are in use. The stamp in each node keeps out the
+nodes of earlier files in the same dinode.
 """
 
 from bisect import insort
@@ -92,7 +93,7 @@ class FoundExtents:
         inner: list[int] = []
         for node, has_fsid in nodes:
             is_free = await groups.state(node.number) == FREE
-            is_current = groups.trusts(node.number) and not is_free
+            is_current = groups.trusts(node.number) and groups.counted is not None and not is_free
             if not stamp[0] or may_belong(node.stamp, stamp):
                 formal = node.stamp[0] and (stamp[0] or node.stamp[0])
             elif not stamp[1] and await groups.shows_use(node.number):  # A repair may have changed its formal number.
@@ -204,6 +205,7 @@ class FoundExtents:
                 kept = (await self._take(number, leaf, family))[0]
                 if not leaf.is_current:
                     self._survey.guess(number, kept)
+                    self._survey.unconfirmed.add(number)
                 extents += kept
         return extents
 
@@ -238,18 +240,14 @@ class FoundExtents:
         # If the tree has no damage, the missing blocks may all be those of the lost attributes.
         is_unharmed = not (tree.gaps or tree.misplaced or tree.has_stale)
         may_be_whole = is_unharmed and parts.attributes_lost is not None and 0 < lacking <= fmt.XATTR_BLOCKS_MAX
-        waiting, has_chosen = [(leaf, False) for leaf in (*leaves, *old)], False
+        waiting = [(leaf, False) for leaf in (*leaves, *old)]
         chosen: Counter[tuple[bool, ...]] = Counter()  # This has the blocks that the leaves of each tier have added.
         for leaf, has_waited in waiting:
             first, end = leaf.span
             gap = next((gap for gap in tree.gaps if gap.first <= first and end <= gap.end), None)
             is_hidden = tree.hides_leaves and not leaf.is_free and not may_be_whole
             is_wanted = is_hidden if gap is None else gap.level > 0 or leaf.number == gap.error.number
-            if overlaps(first, end, mapped):
-                continue
-            if overlaps(first, end, spans):
-                # The count may be right with either of the two leaves.
-                has_chosen |= is_wanted and not await self._groups.shows_free(leaf.number)
+            if overlaps(first, end, spans) or overlaps(first, end, mapped):
                 continue
             is_unsure = is_wanted and leaf.number not in in_use
             # Freed nodes can use up the count. It then is no reason to leave a hole where a leaf fits.
@@ -257,7 +255,6 @@ class FoundExtents:
             if is_unsure and not has_waited and leaf.blocks >= lacking and leaf not in old:
                 # This leaf has more blocks than the file lacks, so it may have been freed. It is tried again last.
                 waiting.append((leaf, True))
-                has_chosen |= not leaf.is_free
             elif (is_wanted and (lacking > 0 or may_exceed)) or (leaf.number in in_use and lacking + lost_nodes > 0):
                 kept, refused = await self._take(inode.number, leaf, parts.family)
                 unproven += [] if leaf.is_current else kept
@@ -273,7 +270,7 @@ class FoundExtents:
             return  # No hidden leaf is found, and the lost attributes explain the missing blocks.
         if lacking > 0 and tree.has_lost_index:
             self._survey.lacks_children = True
-        if lacking or old or has_chosen:  # Otherwise the number of blocks in the dinode confirms the leaves.
+        if lacking or unproven:  # A right count proves no leaf, because a freed one may have as many blocks.
             self._survey.guess(inode.number, unproven)
             self._survey.unconfirmed.add(inode.number)
         if lacking and self._history.may_lack_replay():  # A lost commit may have freed the missing node, and more.

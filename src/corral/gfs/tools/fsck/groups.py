@@ -228,7 +228,8 @@ class Groups:
 
     async def shows_free(self, number: int) -> bool:
         """Returns whether a block is recorded as free, by a bitmap that is trusted or that the totals confirm."""
-        is_credible = self.trusts(number) or self.is_confirmed(self._survey.claims.index_of(number))
+        is_trusted = self.trusts(number) and self.counted is not None  # Only the totals reveal a lost write.
+        is_credible = is_trusted or self.is_confirmed(self._survey.claims.index_of(number))
         return is_credible and await self.state(number) == FREE
 
     async def shows_removal(self, number: int) -> bool:

@@ -92,9 +92,7 @@ class Survey:
         self.directories: Final[dict[int, dict[bytes, Name]]] = {}
         self.files: Final[dict[int, list[Extent]]] = {}
         self.replaced: Final[set[int]] = set()  # New trees replace these found nodes, so to free them is no loss.
-        self.unconfirmed: Final[set[int]] = (
-            set()
-        )  # The counts of blocks do not confirm the found leaves of these files.
+        self.unconfirmed: Final[set[int]] = set()  # These files may have got the wrong ones of their found leaves.
         self.covered: Final[set[int]] = set()  # These sound nodes of damaged files lie in blocks that others claim.
         # This maps each file whose name comes from an old image of a directory in a journal to that directory.
         self.with_old_names: Final[dict[int, int]] = {}
