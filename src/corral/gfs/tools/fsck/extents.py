@@ -9,6 +9,7 @@ nodes of earlier files in the same dinode.
 from bisect import insort
 from collections import Counter
 from contextlib import suppress
+from itertools import chain
 from typing import Final, NamedTuple, final
 
 from corral.gfs.disk import format as fmt
@@ -223,9 +224,6 @@ class FoundExtents:
         findings, inode, tree = self._survey.findings, parts.inode, parts.tree
         lacks_nodes = bool(tree.gaps) or tree.hides_leaves
         leaves, inner = await self._candidates(inode.number, inode.stamp, tree.nodes) if lacks_nodes else ([], [])
-        # A truncation may have freed a leaf behind the end. A leaf in the place of a lost index node may be outdated.
-        indexes = {gap.error.number for gap in tree.gaps if gap.level > 0}
-        leaves.sort(key=lambda leaf: leaf.span[0] * BLOCK >= inode.size or leaf.number in indexes)
         lost_nodes = sum(gap.level >= 0 for gap in tree.gaps) + len(inner) * any(gap.level > 1 for gap in tree.gaps)
         lacking = inode.blocks - parts.blocks - lost_nodes
         mapped = merged([(logical, logical + count) for logical, _, count in tree.items])
@@ -240,9 +238,13 @@ class FoundExtents:
         # If the tree has no damage, the missing blocks may all be those of the lost attributes.
         is_unharmed = not (tree.gaps or tree.misplaced or tree.has_stale)
         may_be_whole = is_unharmed and parts.attributes_lost is not None and 0 < lacking <= fmt.XATTR_BLOCKS_MAX
-        waiting = [(leaf, False) for leaf in (*leaves, *old)]
+        # A truncation may have freed a leaf behind the end. A leaf in the place of a lost index node may be outdated.
+        unlikely = {gap.error.number for gap in tree.gaps if gap.level > 0}
+        unlikely.update(leaf.number for leaf in leaves if leaf.span[0] * BLOCK >= inode.size)
+        waiting = [(leaf, False) for leaf in leaves if leaf.number not in unlikely] + [(leaf, False) for leaf in old]
+        last = [(leaf, True) for leaf in leaves if leaf.number in unlikely]
         chosen: Counter[tuple[bool, ...]] = Counter()  # This has the blocks that the leaves of each tier have added.
-        for leaf, has_waited in waiting:
+        for leaf, has_waited in chain(waiting, last):
             first, end = leaf.span
             gap = next((gap for gap in tree.gaps if gap.first <= first and end <= gap.end), None)
             is_hidden = tree.hides_leaves and not leaf.is_free and not may_be_whole
@@ -253,7 +255,7 @@ class FoundExtents:
             # Freed nodes can use up the count. It then is no reason to leave a hole where a leaf fits.
             may_exceed = lacking < 0 and first * BLOCK < inode.size and not await self._groups.shows_free(leaf.number)
             if is_unsure and not has_waited and leaf.blocks >= lacking and leaf not in old:
-                # This leaf has more blocks than the file lacks, so it may have been freed. It is tried again last.
+                # This leaf has more blocks than the file lacks, so it may have been freed. It is tried again later.
                 waiting.append((leaf, True))
             elif (is_wanted and (lacking > 0 or may_exceed)) or (leaf.number in in_use and lacking + lost_nodes > 0):
                 kept, refused = await self._take(inode.number, leaf, parts.family)
