@@ -125,7 +125,7 @@ def test_a_write_after_a_pause_stays_on_the_direct_path_and_gets_its_time_and_it
     assert (pump.loop.writes, pump.loop.by_threads) == (2, threads)
 
 
-def test_the_threads_serve_no_flush_until_the_watch_can_know_of_an_error():
+def test_the_session_serves_each_flush_until_the_watch_can_know_of_an_error():
     m = Mounted()
     _, handle, _ = image(m)
     m.sync()
@@ -133,10 +133,10 @@ def test_the_threads_serve_no_flush_until_the_watch_can_know_of_an_error():
     m.run(pump.call(p.FSYNC, handle))
     pump.failing()
     for _ in range(4):
-        assert m.run(pump.call(p.FSYNC, handle)) is None
-        flushes.append(len(pump.threads.take_usage()[0]))
+        is_direct = m.run(pump.call(p.FSYNC, handle)) is None
+        flushes.append((is_direct, len(pump.threads.take_usage()[0])))
         pump.loop.threads.renew()
-    assert flushes == [0, 0, 0, 1]
+    assert flushes == [(False, 0)] * 3 + [(True, 1)]
 
 
 def test_the_timer_keeps_the_threads_until_their_last_transfer_has_ended():
