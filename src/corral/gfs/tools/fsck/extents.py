@@ -221,7 +221,7 @@ class FoundExtents:
             await self._complete(self._survey.torn.pop())
 
     async def _complete(self, parts: Parts) -> None:
-        findings, inode, tree = self._survey.findings, parts.inode, parts.tree
+        inode, tree = parts.inode, parts.tree
         lacks_nodes = bool(tree.gaps) or tree.hides_leaves
         leaves, inner = await self._candidates(inode.number, inode.stamp, tree.nodes) if lacks_nodes else ([], [])
         lost_nodes = sum(gap.level >= 0 for gap in tree.gaps) + len(inner) * any(gap.level > 1 for gap in tree.gaps)
@@ -277,6 +277,13 @@ class FoundExtents:
             self._survey.unconfirmed.add(inode.number)
         if lacking and self._history.may_lack_replay():  # A lost commit may have freed the missing node, and more.
             self._survey.guess(inode.number, tree.items + added)
+        await self._report(parts, added, spans, lost, is_counted=not lacking)
+
+    async def _report(
+        self, parts: Parts, added: list[Extent], spans: list[Range], lost: list[Range], *, is_counted: bool
+    ) -> None:
+        """Reports a completed file. Its found leaves cover `spans`, but it could not get the blocks in `lost`."""
+        findings, inode, tree = self._survey.findings, parts.inode, parts.tree
         if tree.misplaced or tree.hides_leaves:
             # An outdated index node may lead to a freed leaf, unless the bitmaps show that all nodes are in use.
             if not all([await self._groups.shows_use(at) for at in sorted(tree.nodes)]):
@@ -286,11 +293,11 @@ class FoundExtents:
         if added and tree.gaps:
             message = f"a part of it is rebuilt from extent nodes that were found: {tree.gaps[0].error}"
             findings.add("unverified", tree.gaps[0].error.number, message, inode.number)
-        for gap in tree.gaps if lacking else ():
+        for gap in () if is_counted else tree.gaps:
             holes = [piece[:2] for piece in divide(gap.first, min(gap.end, END), spans) if not piece[2]]
             for first, end in merged([*holes, *(each for each in lost if gap.first <= each[0] < gap.end)]):
                 findings.lose(inode.number, inode.size, first, end, gap.error.number, str(gap.error))
-        if tree.gaps and not lacking and not added:
+        if tree.gaps and is_counted and not added:
             findings.add(
                 "lost data", tree.gaps[0].error.number, f"no content is lost: {tree.gaps[0].error}", inode.number
             )
