@@ -39,6 +39,7 @@ READY_SECONDS_EACH: Final = 5.0  # in addition, for each node that starts at the
 STARTS: Final = 10  # attempts to start a node that is killed during its start
 LONG_SECONDS: Final = 10.0  # a command says why it takes longer
 FILE_SECONDS: Final = 30.0  # A corrald writes a changed configuration within this time.
+KILLED_SECONDS: Final = 60.0  # A killed process cannot end while it waits for a disk.
 POLL_SECONDS: Final = 0.05
 ANSWER_SECONDS: Final = 1.0
 SPARE_JOURNALS: Final = 3
@@ -191,7 +192,18 @@ class LocalCluster:
         corrald = self.corrald(node)
         if corrald is not None:
             processes.end([corrald], grace=4 * self.config.recover_ns / 1e9)
+            self._require_ended(node, corrald)
         self._sweep(node)
+
+    def _require_ended(self, node: NodeId, killed: ProcessId) -> None:
+        """Raises ClusterError if a killed corrald stays. It keeps its pid file then, so that no second one starts."""
+        if processes.is_alive(killed):
+            self.progress(f"waiting for the end of the killed corrald of node {node}, which probably waits for a disk")
+            if processes.wait_gone([killed], KILLED_SECONDS):
+                raise ClusterError(
+                    f"corrald of node {node} (pid {killed.pid}) does not end after SIGKILL; check the disk of "
+                    f"{self.layout.root}, and repeat the command"
+                )
 
     def kill(self, node: NodeId, only: str | None = None) -> bool:
         """Sends SIGKILL to all processes of the node at the same moment, as a power failure would, or with `only` to
@@ -377,6 +389,8 @@ class LocalCluster:
                     processes.kill([running[node]])
                     break
         processes.kill(processes.wait_gone(running.values(), grace))
+        for node, corrald in running.items():
+            self._require_ended(node, corrald)
 
     def _has_seen_leave(self, observer: NodeId, node: NodeId) -> bool:
         """Returns whether the observer has a view without the node, and has no recovery to finish in that view."""

@@ -402,6 +402,23 @@ def test_a_node_that_ends_during_the_command_is_started_again(made, monkeypatch)
         cluster.kill(1)
 
 
+@pytest.mark.parametrize("end", [lambda cluster: cluster.stop(1), LocalCluster.down], ids=["stop", "down"])
+def test_a_corrald_that_outlasts_its_kill_is_not_called_stopped(made, monkeypatch, end):
+    """A process that waits for a disk ignores all signals."""
+    said, files = [], made.node(1)
+    stuck = processes.spawn(["sleep", "60"], log=files.log, pid_file=files.pid)
+    cluster = LocalCluster(made, made.load(), said.append)
+    with monkeypatch.context() as patch:
+        patch.setattr(processes, "send", lambda *_: None)
+        patch.setattr(processes, "wait_gone", lambda chosen, _, wait=processes.wait_gone: wait(chosen, 0))
+        with pytest.raises(ClusterError, match=f"pid {stuck.pid}. does not end after SIGKILL"):
+            end(cluster)
+    assert "probably waits for a disk" in said[-1]
+    assert cluster.corrald(1) == stuck
+    end(cluster)
+    assert not processes.is_alive(stuck)
+
+
 def test_a_cluster_is_up_once_its_lock_services_answer(made, monkeypatch):
     def ask(_question, _socket):
         return membership()
