@@ -21,8 +21,9 @@ from corral.cman.wire import PATIENT
 
 @final
 class LateMembers:
-    """Every node counts the wait, because each one shows it in its status and may become the coordinator. All waits of
-    one outage add up, so a link that flaps cannot put the quorum off for ever."""
+    """Decides how long a possible quorum still waits. Every node counts the wait, because each one shows it in its
+    status and may become the coordinator. All waits of one outage add up, so a link that flaps cannot put the quorum
+    off for ever."""
 
     def __init__(self, local: LocalMember, peers: Peers, timing: Timing, now: Instant) -> None:
         self.nodes: tuple[NodeId, ...] = ()  # the members that a possible quorum lacks

@@ -2,9 +2,10 @@
 
 import pytest
 
+from corral.api.gfs import FALLOC_KEEP_SIZE
 from corral.gfs.disk import extent
 from corral.gfs.disk import format as fmt
-from tests.support.gfs.aged import fill, owned, share
+from tests.support.gfs.aged import fallocate, fill, owned, share
 from tests.support.gfs.lun import Lun, named
 from tests.support.gfs.mounted import ME
 from tests.support.gfs.world import BLOCK
@@ -234,6 +235,93 @@ def test_a_freed_leaf_costs_no_leaf_that_an_old_bitmap_has_as_free(has_dinode: b
     assert b"X" not in files.get("/image", b""), "GFS-144"
     if has_dinode or has_totals:  # Otherwise nothing gives a reason to search the free blocks.
         assert sum(content.count(b"B") for content in files.values()) >= 4 * BLOCK, "GFS-106"
+
+
+def reuse_a_freed_leaf(m: Lun) -> None:
+    """Frees the leaf of the blocks 8 to 15 of the image on a full disk. Another file writes into one of them."""
+    fill(m, "ballast")
+    m.remount()
+    m.trim("image", 8, 8)
+    m.truncate("room", 0)
+    m.remount()
+    m.write("other", b"X" * BLOCK)
+    m.remount()
+    m.truncate("other", 0)
+
+
+def aged_image(end: int) -> tuple[Lun, int]:
+    m = Lun()
+    m.touch("other")
+    number = m.thin("image", b"A", 8)
+    m.write("room", b"R" * 20 * BLOCK)
+    m.remount()
+    for block in range(16, end, 2):
+        m.write("image", b"A" * BLOCK, block * BLOCK)
+    return m, number
+
+
+@pytest.mark.parametrize("has_dinode", [True, False])
+def test_a_freed_leaf_in_a_lost_reservation_is_not_taken_for_one_in_use(has_dinode: bool) -> None:
+    m, number = aged_image(24)
+    reuse_a_freed_leaf(m)
+    m.trim("image", 4, 1)
+    m.remount()
+    fallocate(m, "image", 7, 7)
+    m.forget()
+    m.remount()
+    lost = [m.leaf("image", 1), *[number] * (not has_dinode)]
+    files = m.repaired(dict.fromkeys(lost, fmt.ZERO_BLOCK))[1]
+    assert [path for path, content in files.items() if b"X" in content] == [f"/lost+found/#{number}"], "GFS-144"
+
+
+def test_a_used_leaf_behind_the_end_goes_before_a_freed_leaf() -> None:
+    m, number = aged_image(32)
+    m.trim("image", 24, 8)
+    m.remount()
+    for block in range(24, 32, 2):
+        m.write("image", b"A" * BLOCK, block * BLOCK)
+    fallocate(m, "image", 40, 1, FALLOC_KEEP_SIZE)
+    reuse_a_freed_leaf(m)
+    m.remount()
+    fallocate(m, "image", 42, 1, FALLOC_KEEP_SIZE)
+    m.forget()
+    m.remount()
+    content = m.read("image")
+    assert m.repaired(dict.fromkeys(owned(m.disk.content, number), fmt.ZERO_BLOCK))[1].get("/image") == content
+
+
+def test_a_bitmap_without_totals_takes_no_block_from_a_leaf_of_an_early_version() -> None:
+    m = Lun()
+    m.volume.journal.fsid = 0
+    for block in range(0, 12, 2):
+        m.write("image", b"A" * BLOCK, block * BLOCK)
+    m.remount()
+    old = {each.number: m.block(each.number) for each in m.volume.rgrps}
+    m.volume.journal.fsid = 0
+    for block in (12, 14):
+        m.write("image", b"B" * BLOCK, block * BLOCK)
+    m.forget()
+    m.forget()
+    m.remount()
+    content, lost = m.read("image"), [m.number("image"), m.volume.system[b"statfs"][1]]
+    assert content in m.repaired(old | dict.fromkeys(lost, fmt.ZERO_BLOCK))[1].values(), "GFS-106"
+
+
+def test_a_file_without_dinode_and_name_gets_a_second_version() -> None:
+    m = Lun()
+    m.touch("other")
+    m.mkdir("d")
+    number = m.thin("d/image", b"A", 16)
+    m.trim("d/image", 8, 8)
+    for block in range(8, 16, 2):
+        m.write("d/image", b"B" * BLOCK, block * BLOCK)
+    m.remount()
+    m.forget()
+    m.forget()
+    m.remount()
+    lost = [*owned(m.disk.content, number), m.volume.rgrp_of(number).number, number, m.number("d")]
+    files = m.repaired(dict.fromkeys(lost, fmt.ZERO_BLOCK))[1]
+    assert sum(content.count(b"B") for content in files.values()) == 4 * BLOCK, "GFS-106"
 
 
 def test_a_file_gets_no_extra_leaf_behind_its_end() -> None:

@@ -4,16 +4,15 @@ If both an index node and a bitmap are lost or outdated, nothing shows which lea
 may be wrong. So the other leaves make a second file in lost+found, with their data at the same offsets.
 """
 
-from bisect import insort
-from collections.abc import Iterator
 from contextlib import suppress
+from heapq import heappop, heappush
 
 from corral.gfs.cache.inode import S_IFREG
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.extentnode import MARK, NUMBER, Extent
 from corral.gfs.disk.format import BlockDamaged
 from corral.gfs.tools.fsck import lostfound
-from corral.gfs.tools.fsck.claims import Range, divide, merged, overlaps
+from corral.gfs.tools.fsck.claims import divide, merged
 from corral.gfs.tools.fsck.extents import FoundExtents, decode_node
 from corral.gfs.tools.fsck.groups import Groups
 from corral.gfs.tools.fsck.names import REGULAR, Name
@@ -24,7 +23,8 @@ from corral.gfs.tools.fsck.walk import Walk
 
 
 async def keep_alternatives(survey: Survey, groups: Groups, walk: Walk, found: Found, orphans: bytearray) -> None:
-    """Call it when all other files have their blocks, because most of these leaves are freed ones."""
+    """Makes the second versions, and adds their entries to `orphans`. Call it when all other files have their blocks,
+    because most of these leaves are freed ones."""
     owners = sorted((survey.unconfirmed | survey.guessed) & found.all_nodes.keys())
     room = lostfound.room(groups, orphans) if owners else 0
     for owner in filter(survey.is_entered, owners):
@@ -55,28 +55,29 @@ async def keep_alternatives(survey: Survey, groups: Groups, walk: Walk, found: F
 async def _left_out(survey: Survey, groups: Groups, owner: int, nodes: list[int]) -> dict[int, list[Extent]]:
     """Returns the extents of each found leaf that may be in use, although its file does not have it."""
     blocks, leaves = survey.blocks, {}
-    formal = (await blocks.head(owner))["formal"]
+    formals = 0, (await blocks.head(owner))["formal"], survey.from_leaves.get(owner)  # A nameless file has a new one.
     for number in nodes:
         with suppress(BlockDamaged):
             if number not in survey.replaced and not await groups.shows_free(number):
                 node = decode_node(bytes(await blocks.read(number, fmt.EXTENT_NODE, owner)), owner, blocks.end)
-                if not node.level and node.stamp[0] in (0, formal):
+                if not node.level and node.stamp[0] in formals:
                     leaves[number] = items_of(node)
     return leaves
 
 
-def _versions(leaves: dict[int, list[Extent]]) -> Iterator[dict[int, list[Extent]]]:
-    """Divides leaves into sets whose ranges do not overlap."""
-    while leaves:
-        spans: list[Range] = []
-        version: dict[int, list[Extent]] = {}
-        for number, items in leaves.items():
-            span = items[0][0], items[-1][0] + items[-1][2]
-            if not overlaps(*span, spans):
-                insort(spans, span)
-                version[number] = items
-        yield version
-        leaves = {number: items for number, items in leaves.items() if number not in version}
+def _versions(leaves: dict[int, list[Extent]]) -> list[dict[int, list[Extent]]]:
+    """Divides leaves into as few sets as possible whose ranges do not overlap."""
+    versions: list[dict[int, list[Extent]]] = []
+    ends: list[tuple[int, int]] = []  # This heap has the end and the index of each version.
+    for number, items in sorted(leaves.items(), key=lambda leaf: leaf[1][0][0]):
+        if ends and ends[0][0] <= items[0][0]:
+            index = heappop(ends)[1]
+        else:
+            index = len(versions)
+            versions.append({})
+        versions[index][number] = items
+        heappush(ends, (items[-1][0] + items[-1][2], index))
+    return versions
 
 
 def _unclaimed(survey: Survey, items: list[Extent], place: int) -> list[Extent]:

@@ -208,6 +208,8 @@ class FoundExtents:
                     self._survey.guess(number, kept)
                     self._survey.unconfirmed.add(number)
                 extents += kept
+        if extents:
+            self._survey.from_leaves[number] = formal
         return extents
 
     @staticmethod
@@ -240,7 +242,7 @@ class FoundExtents:
         may_be_whole = is_unharmed and parts.attributes_lost is not None and 0 < lacking <= fmt.XATTR_BLOCKS_MAX
         # A truncation may have freed a leaf behind the end. A leaf in the place of a lost index node may be outdated.
         unlikely = {gap.error.number for gap in tree.gaps if gap.level > 0}
-        unlikely.update(leaf.number for leaf in leaves if leaf.span[0] * BLOCK >= inode.size)
+        unlikely |= {leaf.number for leaf in leaves if leaf.span[0] * BLOCK >= inode.size} - in_use
         waiting = [(leaf, False) for leaf in leaves if leaf.number not in unlikely] + [(leaf, False) for leaf in old]
         last = [(leaf, True) for leaf in leaves if leaf.number in unlikely]
         chosen: Counter[tuple[bool, ...]] = Counter()  # This has the blocks that the leaves of each tier have added.
@@ -273,7 +275,7 @@ class FoundExtents:
         if lacking > 0 and tree.has_lost_index:
             self._survey.lacks_children = True
         if lacking or unproven:  # A right count proves no leaf, because a freed one may have as many blocks.
-            self._survey.guess(inode.number, unproven)
+            self._survey.guess(inode.number, added if lacking else unproven)  # A lost reservation may hide one.
             self._survey.unconfirmed.add(inode.number)
         if lacking and self._history.may_lack_replay():  # A lost commit may have freed the missing node, and more.
             self._survey.guess(inode.number, tree.items + added)

@@ -226,11 +226,14 @@ class Groups:
         return True in a wide search."""
         return self._survey.claims.index_of(number) not in self.doubted and await self.state(number) == USED
 
-    async def shows_free(self, number: int) -> bool:
-        """Returns whether a block is recorded as free, by a bitmap that is trusted or that the totals confirm."""
+    def _is_credible(self, number: int) -> bool:
+        """Returns whether the bitmap of this block is trusted, or confirmed by the totals."""
         is_trusted = self.trusts(number) and self.counted is not None  # Only the totals reveal a lost write.
-        is_credible = is_trusted or self.is_confirmed(self._survey.claims.index_of(number))
-        return is_credible and await self.state(number) == FREE
+        return is_trusted or self.is_confirmed(self._survey.claims.index_of(number))
+
+    async def shows_free(self, number: int) -> bool:
+        """Returns whether a credible bitmap records a block as free."""
+        return self._is_credible(number) and await self.state(number) == FREE
 
     async def shows_removal(self, number: int) -> bool:
         """Returns whether a sound bitmap records no dinode in this block, and no journal has a newer bitmap."""
@@ -252,7 +255,7 @@ class Groups:
     async def free_in(self, first: int, end: int) -> list[Range]:
         """Returns those blocks of a range in one group that are known to be free."""
         index = self._survey.claims.index_of(first)
-        states = await self.states(index) if self.trusts(first) or self.is_confirmed(index) else None
+        states = await self.states(index) if self._is_credible(first) else None
         start = self._entries[index][1]
         return [] if states is None else ranges_in(select(states[first - start : end - start], (FREE,)), first)
 

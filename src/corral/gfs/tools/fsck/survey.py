@@ -93,6 +93,7 @@ class Survey:
         self.files: Final[dict[int, list[Extent]]] = {}
         self.replaced: Final[set[int]] = set()  # New trees replace these found nodes, so to free them is no loss.
         self.unconfirmed: Final[set[int]] = set()  # These files may have got the wrong ones of their found leaves.
+        self.from_leaves: Final[dict[int, int]] = {}  # These lost files are made of leaves with that formal number.
         self.covered: Final[set[int]] = set()  # These sound nodes of damaged files lie in blocks that others claim.
         # This maps each file whose name comes from an old image of a directory in a journal to that directory.
         self.with_old_names: Final[dict[int, int]] = {}

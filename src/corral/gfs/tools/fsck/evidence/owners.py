@@ -11,7 +11,7 @@ from functools import cached_property
 from typing import Final, NamedTuple, final
 
 from corral.gfs.disk.extentnode import MARK, SHARE, Extent
-from corral.gfs.disk.format import BLOCK, DINODE_STATE, UNLINKED
+from corral.gfs.disk.format import BLOCK, DINODE_STATE, UNLINKED, UNWRITTEN_EXTENTS
 from corral.gfs.tools.fsck.claims import Range, divide, merged, overlaps
 from corral.gfs.tools.fsck.conflicts import claimants
 from corral.gfs.tools.fsck.families import Families
@@ -81,6 +81,9 @@ class Owners:
         lacking = 0 if groups.counted is None else sum(groups.claimed()) - sum(groups.counted) - len(nodes)
         # A removed file that has come back can claim the blocks that another file has lost.
         may_have_removed = groups.damaged or (groups.is_wide and groups.differing())
+        if (count or lacking > 0) and self._survey.superblock.incompatible & UNWRITTEN_EXTENTS:
+            # A freed leaf can lie in a lost reservation, and these files have no count of blocks that would show it.
+            self._survey.guessed.update(self._survey.from_leaves)
         if count:
             message = f"{count} blocks are recorded as used, but no file has them; any data in them is lost"
             findings.add_unnamed("no owner", first, message)
