@@ -48,6 +48,9 @@ class SimulatedPump:
         self._queued, self._slots, self._results, self._taken = deque(), {}, [], None
         self.loop = DirectLoop(world, volume.grants, filesystem.direct, volume.device, self, None, self, self)
 
+    def take_results(self):
+        """The simulated disk has no short reads."""
+
     async def call(self, opcode, handle, offset=0, size=0, data=None, *, is_durable=False):
         """Returns the data of a read, None for another request that the loop has answered, or PASSED_ON."""
         if not self.loop.is_wanted:

@@ -1,6 +1,7 @@
 """The direct loop between a socket that stands for /dev/fuse and a real image."""
 
 import asyncio
+import ctypes
 import errno
 import os
 import select
@@ -8,7 +9,7 @@ import socket
 import struct
 import time
 from contextlib import asynccontextmanager
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import Mock
 
 import pytest
 
@@ -106,10 +107,10 @@ class Rig:
     def note_failure(self, error):
         self.doubts += 1
 
-    def watch_volatile_cache(self):
+    def watch(self, cache):
         """Returns a real watch of the disk, and the list of the causes for which it ends the mount."""
         identity, lost = Mock(disk_timeout_ns=1 << 60, detect_ns=4, recover_ns=0), []
-        self.disk.cache = Cache.VOLATILE
+        self.disk.cache = cache
         watched = WatchedDisk(self.world, self.disk, lambda: identity, Mock(number=0), Mock(), lost.append)
         watched.bypass, self.clearance = self.loop, watched.clearance
         return watched, lost
@@ -275,28 +276,51 @@ def test_a_flush_does_not_count_beside_an_error_of_the_same_batch(tmp_path, call
 
 
 @pytest.mark.interpreted
-def test_a_flush_by_python_does_not_pass_an_error_that_the_loop_has_not_collected(tmp_path, calls):
+@pytest.mark.parametrize("cache", [Cache.VOLATILE, Cache.HOST])
+def test_a_flush_by_python_does_not_pass_an_error_that_the_loop_has_not_collected(tmp_path, calls, cache):
+    """An array may lose its cache with any error, and an image loses it with a failed flush."""
+
     async def body():
         async with rigged(tmp_path / "image", calls) as rig:
             rig.send(1, 0, BLOCK, b"x" * BLOCK)
             rig.receive()
             await rig.drained()
-            volatile = Mock(cache=Cache.VOLATILE, write_in_order=AsyncMock(return_value=1))
-            identity, lost = Mock(disk_timeout_ns=1), []
-            watched = WatchedDisk(rig.world, volatile, lambda: identity, Mock(number=0), Mock(), lost.append)
-            watched.bypass, rig.note_failure = rig.loop, watched.note_failure
-            rig.send(2, 0, BLOCK)
+            watched, lost = rig.watch(cache)
+            rig.note_failure = watched.note_failure
+            rig.sync(2, p.FSYNC_DATA_ONLY) if cache is Cache.HOST else rig.send(2, 0, BLOCK)
             rig.receive()
             while not (ended := rig.loop._calls.collect()):
                 pass  # The event loop gets no turn, as when it is busy.
             rig.loop._calls = Mock(collect=lambda: [(ended.pop()[0], -errno.ENOLINK)] if ended else [])
-            watched._pause = AsyncMock(side_effect=OSError(errno.EIO, "the mount has ended"))
             try:
-                with pytest.raises(OSError, match="has ended"):
+                with pytest.raises(OSError, match="flush failed" if cache is Cache.HOST else "volatile cache"):
                     await watched.flush()
             finally:
                 rig.loop.completed(rig.loop._calls.collect())
-            assert lost == [CACHE_LOST], "DISK-3"
+            assert lost == ([] if cache is Cache.HOST else [CACHE_LOST]), "DISK-3"
+
+    asyncio.run(body())
+
+
+@pytest.mark.interpreted
+@pytest.mark.parametrize("has_threads", [False, True])
+def test_no_flush_passes_the_error_of_a_short_read_that_python_has_not_collected(tmp_path, threads_in_c, has_threads):
+    async def body():
+        async with rigged(tmp_path / "image", Transfers, threads=threads_in_c if has_threads else None) as rig:
+            rig.send(1, 0, BLOCK, b"x" * BLOCK)
+            rig.receive()
+            await rig.drained()
+            rig.replies()
+            reads = rig.disk._reads
+            reading = reads.read(rig.disk._fd, 0, BLOCK, rig.disk._short_read_ended)
+            rig.disk._began()
+            select.select([reads._eventfd], [], [], 60)
+            ctypes.c_int64.from_address(reads.queue.context + 48).value = -errno.ENOLINK  # the first result of its ring
+            sent = rig.sync(2, p.FSYNC_DATA_ONLY)
+            while not (answered := rig.replies()) and not rig.served:  # The event loop gets no turn.
+                rig.receive()
+                rig.pump._woken()
+            assert (answered, rig.served, await reading) == ({}, [sent], None), "DISK-3"
 
     asyncio.run(body())
 
@@ -320,7 +344,7 @@ def test_no_flush_passes_an_error_that_is_on_its_way_to_the_watch(tmp_path, thre
             rig.receive()
             await rig.drained()
             assert (list(rig.replies()), rig.loop.threads.reading is not None) == ([1], has_threads)
-            watched, lost = rig.watch_volatile_cache()
+            watched, lost = rig.watch(Cache.VOLATILE)
             monkeypatch.setattr(os, "preadv", Mock(side_effect=[OSError(errno.ENOLINK, "the array restarts"), BLOCK]))
             reading = asyncio.create_task(watched.read_into(0, [memoryview(bytearray(BLOCK))]))
             if not has_threads:  # The flush of the loop begins before the error, and that of the threads after it.
@@ -343,7 +367,7 @@ def test_the_watch_learns_of_the_error_of_a_short_read_whose_repeat_succeeds(tmp
             rig.send(1, 0, BLOCK, b"x" * BLOCK)
             rig.receive()
             await rig.drained()
-            watched, lost = rig.watch_volatile_cache()
+            watched, lost = rig.watch(Cache.VOLATILE)
             queue = rig.disk._reads.queue
             collect, queue.collect = queue.collect, lambda: [(slot, -number) for slot, _ in collect()]
             await asyncio.gather(watched.read(0, BLOCK), return_exceptions=True)

@@ -544,24 +544,26 @@ static int watch_loop(Threads *self, PyObject *calls)
 static PyObject *new_threads(PyTypeObject *type, PyObject *arguments, PyObject *keywords)
 {
     static char *names[] = {"memory", "first",    "large", "stamp",    "rows",  "lease", "mark", "fuse",
-                            "disk",   "requests", "news",  "parallel", "polls", "calls", NULL};
+                            "disk",   "requests", "news",  "parallel", "polls", "calls", "reads", NULL};
     Threads *self = (Threads *)type->tp_alloc(type, 0);
     if (!self)
         return NULL;
     struct server *server = &self->server;
     unsigned large, mark;
+    Number reads = 0;
     PyObject *calls;
 
     prepare_server(server);
-    if (!PyArg_ParseTupleAndKeywords(arguments, keywords, "w*nIw*w*y*IiiiiipO", names, &self->memory, &self->first,
+    if (!PyArg_ParseTupleAndKeywords(arguments, keywords, "w*nIw*w*y*IiiiiipO|K", names, &self->memory, &self->first,
                                      &large, &self->stamp, &self->rows, &self->lease, &mark, &server->fuse,
                                      &server->disk, &server->requests.fd, &server->news.fd, &server->parallel,
-                                     &server->may_poll, &calls) ||
+                                     &server->may_poll, &calls, &reads) ||
         watch_loop(self, calls) != 0 || open_server(self, large) != 0) {
         Py_DECREF(self);
         return NULL;
     }
     server->lease_mark = mark;
+    server->ring_of_reads = (struct ring *)(uintptr_t)reads;
     return (PyObject *)self;
 }
 

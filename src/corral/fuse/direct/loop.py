@@ -162,7 +162,7 @@ class DirectLoop:
             self._give_up(calls)
         else:
             self._calls, self._is_open = calls, True
-            self._disk.failing = self.threads.doubt_disk
+            self._disk.failing, self._disk.flushed = self.threads.doubt_disk, self.take_results
             if self.threads.open(self._grants, self._adopt, self.take_results) is not None:
                 self._slots.extend([_Slot(index) for index in range(SLOTS, SLOTS + THREAD_SLOTS)])
         return self._is_open
@@ -392,8 +392,10 @@ class DirectLoop:
     def completed(self, results: Results) -> None:
         """Answers the transfers that have ended."""
         table = self.threads.table
-        if self.flushing and table is not None:
-            results = results + table.take_results()
+        if self.flushing:  # Any error that is older than a flush voids it (DISK-3).
+            self._disk.take_results()
+            if table is not None:
+                results = results + table.take_results()
         for index, result in results:  # Errors come first, because they can void a flush of the same batch.
             if result < 0 and -result not in _NOT_BEGUN:
                 self._fail(self._slots[index], OSError(-result, os.strerror(-result)))

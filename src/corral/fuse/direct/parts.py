@@ -92,6 +92,9 @@ class DirectDisk(Protocol):
     """The disk below all layers of the mount (real/disk/device.py)."""
 
     failing: Callable[[], None]
+    flushed: Callable[[], None]
+
+    def take_results(self) -> None: ...
 
     @property
     def is_device(self) -> bool: ...

@@ -137,6 +137,7 @@ class RealPump:
                 stamp=self._fuse.stamps[-STAMP:], rows=setup.ledger.requests.reserve(2 * THREAD_SLOTS + 2),
                 lease=lease, mark=mark, fuse=self._fuse.fd, disk=self._disk_fd, requests=self.queue_fd, news=self._news,
                 parallel=len(os.sched_getaffinity(0)) // 2, polls=self._polling.enabled, calls=self._calls,
+                reads=self._disk.ring_of_reads,
             )  # fmt: skip
         except OSError as error:
             if error.errno == errno.EAGAIN:

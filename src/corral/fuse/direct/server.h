@@ -106,7 +106,7 @@ struct server {
     pthread_mutex_t mutex;
     pthread_cond_t changed;
     int fuse, disk, wake, epoll;
-    struct ring *ring, *ring_of_loop;
+    struct ring *ring, *ring_of_loop, *ring_of_reads; /* The last one has the disk's short reads, or is NULL. */
     unsigned handled; /* Python has handled the errors before this place in `ring_of_loop`. */
     struct bell requests, news;
 
@@ -303,17 +303,24 @@ static int is_failure(int64_t result)
     return result < 0 && result != -EAGAIN;
 }
 
-/* Returns whether a transfer of the loop has failed, and Python has not acted on that yet (DISK-3). The ring has room
- * for twice the loop's transfers, so a result stays there for longer than Python has it in hand. */
-static int has_unhandled_error(const struct server *server)
+static int has_error_from(const struct ring *ring, unsigned first)
 {
-    const struct ring *ring = server->ring_of_loop;
     unsigned tail = __atomic_load_n(&ring->tail, __ATOMIC_ACQUIRE);
 
-    for (unsigned at = server->handled; at != tail; at = (at + 1) % ring->count)
+    for (unsigned at = first; at != tail; at = (at + 1) % ring->count)
         if (is_failure(ring->events[at].res))
             return 1;
     return 0;
+}
+
+/* Returns whether a transfer of Python has failed, and Python has not acted on that yet (DISK-3). The loop's ring has
+ * room for twice its transfers, so a result stays there for longer than Python has it in hand. */
+static int has_unhandled_error(const struct server *server)
+{
+    const struct ring *reads = server->ring_of_reads;
+
+    return has_error_from(server->ring_of_loop, server->handled) ||
+           (reads && has_error_from(reads, __atomic_load_n(&reads->head, __ATOMIC_ACQUIRE)));
 }
 
 /* FUSE-12. corrald can end the lease at any time, so its word is read anew. */

@@ -58,9 +58,6 @@ class Bypass(Protocol):
     def permit_threads(self) -> None:
         """Passes the present clearance to its threads."""
 
-    def take_results(self) -> None:
-        """Handles its transfers that have ended, and calls `note_failure` for each that has failed."""
-
     def ages(self) -> list[tuple[Nanoseconds, bool]]:
         """Returns the age of each transfer that the disk has not answered, and whether it writes."""
 
@@ -274,8 +271,6 @@ class WatchedDisk:
             self._writes_until = self._world.now() + WRITES_NS
         if self._unflushed is None:
             return
-        if self.bypass is not None and any(write.flush for write in writes):
-            self.bypass.take_results()  # An error among them may be older than the flush (DISK-3).
         durable = 0
         if self._doubts == self._settled:  # otherwise a flush may have found the cache empty
             durable = max((index for index, write in enumerate(writes, 1) if write.flush), default=0)

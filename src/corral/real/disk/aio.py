@@ -121,7 +121,7 @@ class DirectReads:
         self._supported = True
         self._waiting: dict[int, tuple[asyncio.Future[bytearray | None], int, Ended]] = {}  # by slot, with the length
         self.queue: Final = Queue(self._memory, SLOTS, eventfd)
-        loop.add_reader(eventfd, self._readable)
+        loop.add_reader(eventfd, self.take_results)
 
     def read(self, fd: int, offset: int, length: int, ended: Ended) -> "asyncio.Future[bytearray | None] | None":
         """Starts a read and returns its future, or None if this read cannot take this way now. The future's result is
@@ -142,7 +142,8 @@ class DirectReads:
         self._waiting[slot] = future, length, ended
         return future
 
-    def _readable(self) -> None:
+    def take_results(self) -> None:
+        """Handles the reads that have ended."""
         try:
             os.eventfd_read(self._eventfd)
         except BlockingIOError:

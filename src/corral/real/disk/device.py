@@ -122,6 +122,8 @@ class RealDisk:
         """Called when the file is closed, so that no transfer is under way and none can begin."""
         self.failing: Callable[[], None] = _no_listener
         """Called at once, in any thread, when a transfer or a flush has failed."""
+        self.flushed: Callable[[], None] = _no_listener
+        """Called before a flush counts, so that the borrower of the descriptor can report its earlier errors."""
         self.repeating: Callable[[OSError], None] = lambda _error: None
         self._failed: OSError | None = None  # error of a flush or of a cancelled write: from then on every flush fails
 
@@ -150,6 +152,16 @@ class RealDisk:
         """Returns the descriptor for transfers that bypass this object. It stays open until `take_back`."""
         self._began()
         return self._fd
+
+    @property
+    def ring_of_reads(self) -> int:
+        """Returns the address of the kernel's ring with the results of short reads, or 0."""
+        return 0 if self._reads is None else self._reads.queue.context
+
+    def take_results(self) -> None:
+        """Handles the short reads that have ended, so that `failing` is called for their errors."""
+        if self._under_way > 1 and self._reads is not None:  # The lent descriptor counts as one.
+            self._reads.take_results()
 
     @property
     def can_flush(self) -> bool:
@@ -215,6 +227,7 @@ class RealDisk:
                 self._unseen(job.exception())
             raise
         if flush:
+            self.flushed()
             self._check_flushes()
         return done
 
@@ -229,6 +242,7 @@ class RealDisk:
     async def flush(self) -> None:
         self._check_flushes()
         await self._submit_write(self._flush)
+        self.flushed()
         self._check_flushes()
 
     def _check_flushes(self) -> None:
