@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from corral.base.machine import Watchdog
     from corral.cluster import Cluster, connect, local
     from corral.files import File, Files, open_filesystem
+    from corral.fuse.ioctl.cloning import Clone, exclusive_bytes
     from corral.node.node import Node
     from corral.real.watchdog import open_watchdog
 
@@ -54,6 +55,7 @@ __all__ = [
     "PW",
     "Busy",
     "Cancelled",
+    "Clone",
     "Cluster",
     "ClusterError",
     "ConfigurationError",
@@ -96,6 +98,7 @@ __all__ = [
     "WouldBlock",
     "compiled",
     "connect",
+    "exclusive_bytes",
     "local",
     "open_filesystem",
     "open_watchdog",
@@ -115,6 +118,7 @@ _LOADED_LATER: Final = {
     "base.machine": ("Watchdog",),
     "cluster": ("Cluster", "connect", "local"),
     "files": ("File", "Files", "open_filesystem"),
+    "fuse.ioctl.cloning": ("Clone", "exclusive_bytes"),
     "node.node": ("Node",),
     "real.watchdog": ("open_watchdog",),
     "recipes": (),

@@ -7,7 +7,6 @@ import stat
 from typing import Any, Final
 
 from corral.api.gfs import FALLOC_KEEP_SIZE, Attributes, Caller, Changes, Cloning, Filesystem, WholeCloning
-from corral.fuse.ioctl.cloning import serve_copy
 from tests.simulator.kernel import PAGE, REQUEST_MAX, CachedPage, KernelInode, SimKernel, fail
 
 CREATING: Final = os.O_CREAT | os.O_EXCL | os.O_TRUNC  # other requests than OPEN do this
@@ -239,7 +238,7 @@ class OpenFiles:
         async def change(filesystem: Filesystem) -> int:
             if length is None:
                 assert isinstance(filesystem, WholeCloning)
-                shared = await serve_copy(filesystem, source.handle, target.handle, kill_suidgid=False)
+                shared = min(1, await filesystem.clone_whole(source.handle, target.handle, kill_suidgid=False))
             else:
                 assert isinstance(filesystem, Cloning)
                 shared = await filesystem.clone(source.handle, 0, target.handle, 0, length, kill_suidgid=False)

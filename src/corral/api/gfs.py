@@ -248,6 +248,14 @@ class WholeCloning(Protocol):
         and returns that size. It copies a file below CLONE_MIN. An error or a crash leaves no part of the clone.
         Raises EINVAL if the target is not empty, and EOPNOTSUPP as `Cloning.enable_clones` does."""
 
+    async def prepare_whole(self, source: int, target: int) -> bool:
+        """Does a part of the work of `clone_whole` while programs go on writing the source. Returns True when little is
+        left, or when further calls would not help. The target stays empty. It raises as `clone_whole` does."""
+
+    async def exclusive_bytes(self, handle: int, offset: int) -> tuple[int, int]:
+        """Counts the data that an open file shares with no other, in a part of it that begins at `offset`. Returns
+        these bytes, and the offset of the next part, or 0 after the last one."""
+
 
 class LockRange(msgspec.Struct, gc=False):
     """A POSIX record lock: inclusive byte range, type F_RDLCK, F_WRLCK or F_UNLCK, pid of the owner."""

@@ -47,7 +47,7 @@ from corral.fuse.ioctl import (
     trimming,
 )
 from corral.fuse.restart.detours import Detours
-from corral.fuse.restart.ledger import CLONED, CLONING, DIRECTORY, FLAGS, Ledger
+from corral.fuse.restart.ledger import CLONING, DIRECTORY, FLAGS, Ledger
 from corral.fuse.restart.losses import is_sync_by_open, refuse_second_open, remember_failed_open, report_loss
 from corral.fuse.restart.stakes import HARMLESS, Durability, Stakes
 from corral.fuse.xattrs import XattrOperations
@@ -402,8 +402,7 @@ class FuseOperations:
         elif source_offset or offset:
             raise OSError(errno.EINVAL, "the clone of a whole file has no offsets")
         else:
-            shared = await cloning.serve_copy(self._whole, source, target, kill_suidgid=is_user)
-            self._ledger.mark(target, CLONED)
+            shared = await cloning.serve_copy(self._whole, self._ledger, source, target, kill_suidgid=is_user)
         self._setattrs.made(node, head[6])
         return shared
 
@@ -421,9 +420,10 @@ class FuseOperations:
             return replies.ioctl_out(0) + alignment.serve(size)
         if command == cloning.COMMAND and self._cloning is not None:
             return replies.ioctl_out(0) + await cloning.serve(self._cloning, kernel_asks=self._asked_to_copy)
-        if command == cloning.MARK and self._whole is not None:
-            self._ledger.mark(handle, CLONING)
-            return replies.ioctl_out(int(self._ledger.has_mark(handle, CLONED)))
+        if command in (cloning.MARK, cloning.PREPARE) and self._whole is not None:
+            return replies.ioctl_out(int(cloning.serve_mark(self._ledger, handle, command)))
+        if command == cloning.EXCLUSIVE.command and self._whole is not None:
+            return replies.ioctl_out(0) + await cloning.serve_exclusive(self._whole, handle, request)
         if command == quotas.IOCTL.command:
             return replies.ioctl_out(0) + await quotas.serve(self.filesystem, node, _caller(head), request)
         if command == acknowledging.IOCTL.command:

@@ -189,6 +189,8 @@ class GfsFilesystem:
         self.fallocate = self.files.fallocate
         self.clone = self.clones.clone
         self.clone_whole = self.clones.clone_whole
+        self.prepare_whole = self.clones.prepare_whole
+        self.exclusive_bytes = self.clones.exclusive_bytes
         self.enable_clones = self.clones.enable
         self.seek = self.content.seek
         self.getlk = self.file_locks.getlk

@@ -9,7 +9,7 @@ from tests.support.gfs.shadows import clones_in
 from tests.support.mounts import clones as mount_clones
 
 
-@pytest.mark.parametrize("seed", [1, 2])
+@pytest.mark.parametrize("seed", [1, 2, 3])
 @pytest.mark.interpreted
 def test_clones_agree_with_a_model_also_after_a_kill_and_a_power_loss(seed: int) -> None:
     with explained("gfs.clones", seed):

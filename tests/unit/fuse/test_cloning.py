@@ -20,7 +20,7 @@ class Sharing(MemoryFilesystem):
     def __init__(self) -> None:
         super().__init__()
         self.may_share = asyncio.Event()
-        self.refusal = ""
+        self.refusal, self.preparations = "", 0
 
     async def enable_clones(self) -> None:
         if self.refusal:
@@ -33,6 +33,13 @@ class Sharing(MemoryFilesystem):
     async def clone_whole(self, _source: int, _target: int, **_: bool) -> int:
         await self.enable_clones()
         return 200 << 30
+
+    async def prepare_whole(self, _source: int, _target: int) -> bool:
+        self.preparations += 1
+        return self.preparations > 1
+
+    async def exclusive_bytes(self, _handle: int, offset: int) -> tuple[int, int]:
+        return offset, 0
 
 
 def test_the_count_fits_the_reply_of_each_opcode() -> None:
@@ -65,6 +72,24 @@ def test_a_copy_into_a_marked_file_counts_one_byte_and_is_never_left_to_the_kern
             assert await mark() == 0
             assert await kernel.ask(p.COPY_FILE_RANGE, COPY) == (0, struct.pack("=II", 1, 0))
             assert await mark() == 1
+
+    asyncio.run(story())
+
+
+def test_a_preparation_counts_no_byte_and_asks_for_more_only_after_a_request() -> None:
+    async def story() -> None:
+        async def mark(command: int) -> int:
+            return (await kernel.ask(p.IOCTL, struct.pack("=QIIQII", 2, 0, command, 0, 0, 0)))[1][0]
+
+        async with Kernel(Sharing()) as kernel:
+            kernel.session.ledger.handles.put(2, TARGET, 1)
+            for wants_more in (1, 0):
+                assert await mark(cloning.PREPARE) == 0
+                assert await kernel.ask(p.COPY_FILE_RANGE, COPY) == (0, struct.pack("=II", 0, 0))
+                assert await mark(cloning.PREPARE) == wants_more
+            assert await mark(cloning.MARK) == 0
+            assert await kernel.ask(p.COPY_FILE_RANGE, COPY) == (0, struct.pack("=II", 1, 0))
+            assert await mark(cloning.MARK) == 1
 
     asyncio.run(story())
 

@@ -3,23 +3,31 @@
 Only copy_file_range(2) brings two open files to a mount, and the kernel cuts its length. So the ioctl MARK first marks
 the target, and a copy of one byte then clones the whole source. The kernel copies that byte itself if the mount does
 not know the mark, and reports no difference. So the same ioctl afterwards returns whether the mount has made a clone.
+After the ioctl PREPARE, such a copy only prepares the clone.
 """
 
 import errno
 import fcntl
 import os
 import stat
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import Final
+from typing import Annotated, Final, Self, final
+
+import msgspec
 
 from corral.api.gfs import CLONE_MIN, Cloning, WholeCloning
 from corral.base.capabilities import Capability
 from corral.base.errors import ClusterError
+from corral.fuse.ioctl.framing import CAUSES, Ioctl, unpack
+from corral.fuse.restart.ledger import CLONED, CLONING, PREPARING, UNPREPARED, Ledger
 
 SIZE: Final = 512
 COMMAND: Final = 2 << 30 | SIZE << 16 | ord("j") << 8 | 5  # _IOR('j', 5, char[512])
 MARK: Final = ord("j") << 8 | 7  # _IO('j', 7)
+PREPARE: Final = ord("j") << 8 | 8  # _IO('j', 8)
+EXCLUSIVE: Final = Ioctl(9, 64)
 UNSHARED: Final = errno.EPROTO  # It stands for EOPNOTSUPP, after which the kernel would copy. COMMAND has the reason.
 CHANGED: Final = (
     "a program has changed it meanwhile, and this mount cannot clone it at one moment; pause the program that `corral "
@@ -44,73 +52,175 @@ async def serve(filesystem: Cloning, *, kernel_asks: bool) -> bytes:
     return reason.encode()[:SIZE].ljust(SIZE)
 
 
-async def serve_copy(filesystem: WholeCloning, source: int, target: int, *, kill_suidgid: bool) -> int:
+def serve_mark(ledger: Ledger, target: int, command: int) -> bool:
+    """Serves MARK or PREPARE, and returns the result of the last copy of that kind."""
+    result = ledger.has_mark(target, CLONED if command == MARK else UNPREPARED)
+    ledger.mark(target, PREPARING | UNPREPARED, False)
+    ledger.mark(target, CLONING if command == MARK else CLONING | PREPARING)
+    return result
+
+
+async def serve_copy(filesystem: WholeCloning, ledger: Ledger, source: int, target: int, *, kill_suidgid: bool) -> int:
     """Serves a copy into a marked file, and returns its count. The kernel refuses more than it has asked for."""
     try:
-        return min(1, await filesystem.clone_whole(source, target, kill_suidgid=kill_suidgid))
+        if ledger.has_mark(target, PREPARING):
+            ledger.mark(target, UNPREPARED, not await filesystem.prepare_whole(source, target))
+            return 0
+        size = await filesystem.clone_whole(source, target, kill_suidgid=kill_suidgid)
     except OSError as error:
         if error.errno != errno.EOPNOTSUPP:
             raise
         raise OSError(UNSHARED, error.strerror) from None
+    ledger.mark(target, CLONED)
+    return min(1, size)
+
+
+async def serve_exclusive(filesystem: WholeCloning, handle: int, request: bytes) -> bytes:
+    offset = unpack(request, Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)])
+    return EXCLUSIVE.pack(await filesystem.exclusive_bytes(handle, offset))
+
+
+def exclusive_bytes(path: str | os.PathLike[str]) -> int:
+    """Returns the bytes of data that a file on a mount shares with no other file, and that its removal would free. The
+    time grows with the number of its extents. Raises ClusterError."""
+    total = offset = 0
+    try:
+        with open(path, "rb", buffering=0) as file:
+            while True:
+                counted, offset = unpack(EXCLUSIVE.call(file.fileno(), EXCLUSIVE.pack(offset)), tuple[int, int])
+                total += counted
+                if not offset:
+                    return total
+    except OSError as error:
+        raise ClusterError(f"{path}: {CAUSES.get(error.errno or 0, error.strerror)}") from None
 
 
 def clone(source: Path, target: Path) -> int:
     """Makes the new file `target` with the permissions of `source` and its content of one moment, durably, and returns
     its size. Both lie on one mount of corral. Raises ClusterError, and then leaves no target."""
-    try:
-        reader = os.open(source, os.O_RDONLY | os.O_NONBLOCK)
+    with Clone(source, target) as made:
+        while not made.prepare():
+            pass
+        made.finish()
+        return made.keep()
+
+
+@final
+class Clone:
+    """A clone in three steps, of which only `finish` stops the writers of the source. So the disks of a guest can be
+    finished in one short pause. Both paths lie on one mount of corral. All methods block, and raise ClusterError.
+
+    The target appears with `keep`. Without that call, nothing remains after `close` or the end of the process."""
+
+    def __init__(self, source: str | os.PathLike[str], target: str | os.PathLike[str]) -> None:
+        self._source: Final = Path(source)
+        self._target: Final = Path(target)
+        self._has_name = self._is_finished = False
+        self._files: Final = ExitStack()
+        with self._explained(), ExitStack() as files:
+            self._reader = os.open(source, os.O_RDONLY | os.O_NONBLOCK)
+            files.callback(os.close, self._reader)
+            found = os.fstat(self._reader)
+            if not stat.S_ISREG(found.st_mode):
+                raise OSError(errno.EINVAL, "it is not a regular file; `cp -a` clones the files of a directory")
+            self._writer = self._create(found.st_mode & 0o777)
+            files.callback(os.close, self._writer)
+            self._files.push(files.pop_all())
+
+    def _create(self, mode: int) -> int:
+        if os.path.lexists(self._target):
+            raise FileExistsError
         try:
-            return _clone_open(reader, target)
-        finally:
-            os.close(reader)
-    except FileExistsError:
-        raise ClusterError(f"{target} exists; remove it first, or choose another name") from None
-    except OSError as error:
-        raise ClusterError(f"{source} cannot be cloned to {target}: {error.strerror or error}") from None
+            return os.open(self._target.parent, os.O_WRONLY | os.O_TMPFILE, mode)
+        except OSError as error:
+            if error.errno != errno.EOPNOTSUPP:  # Before Linux 6.1, FUSE has no files without a name.
+                raise
+        writer = os.open(self._target, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
+        self._has_name = True
+        return writer
+
+    @contextmanager
+    def _explained(self) -> Iterator[None]:
+        try:
+            yield
+        except FileExistsError:
+            raise ClusterError(f"{self._target} exists; remove it first, or choose another name") from None
+        except OSError as error:
+            reason = error.strerror or error
+            raise ClusterError(f"{self._source} cannot be cloned to {self._target}: {reason}") from None
+
+    def prepare(self) -> bool:
+        """Shares some blocks of a source that a program on this host is writing, within about a second. Returns True
+        when `finish` has little to do, or when further calls would not help. A later call catches up again."""
+        with self._explained():
+            _mark(self._writer, PREPARE)
+            return self._copy_a_byte() > 0 or not _mark(self._writer, PREPARE)
+
+    def source_status(self) -> os.stat_result:
+        """Returns the attributes of the open source, whose path may name another file by now."""
+        with self._explained():
+            return os.fstat(self._reader)
+
+    def finish(self) -> None:
+        """Gives the clone the content that the source has now."""
+        reader, writer = self._reader, self._writer
+        with self._explained():
+            if os.fstat(reader).st_size:  # The kernel sends no request for an empty file.
+                _mark(writer, MARK)
+                if not self._copy_a_byte():
+                    raise OSError(errno.EAGAIN, "a program has emptied it meanwhile; repeat the command")
+                if not _mark(writer, MARK):  # The mount lacks Capability.WHOLE_CLONES, or the kernel has not asked it.
+                    os.ftruncate(writer, 0)
+                    _clone_in_ranges(reader, writer)
+            else:
+                os.ftruncate(writer, 0)
+        self._is_finished = True
+
+    def _copy_a_byte(self) -> int:
+        """This also shows each mount whether the kernel sends such requests."""
+        try:
+            return os.copy_file_range(self._reader, self._writer, 1, 0, 0)
+        except OSError as error:
+            if error.errno == UNSHARED:
+                _require_sharing(self._writer)
+            raise
+
+    def keep(self) -> int:
+        """Gives the finished clone its name, makes it durable, and returns its size."""
+        if not self._is_finished:
+            raise ClusterError(f"the clone {self._target} is not finished; call `finish` first")
+        with self._explained():
+            if not self._has_name:
+                # Python follows the link only if it gets a descriptor, which an absolute path then ignores.
+                os.link(f"/proc/self/fd/{self._writer}", self._target, src_dir_fd=self._writer)
+                self._has_name = True
+            os.fsync(self._writer)
+            size = os.fstat(self._writer).st_size
+        self._has_name = False
+        return size
+
+    def close(self) -> None:
+        if self._has_name:
+            self._has_name = False
+            with suppress(OSError):
+                self._target.unlink()
+        self._files.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
 
 
-def _clone_open(reader: int, target: Path) -> int:
-    found = os.fstat(reader)
-    if not stat.S_ISREG(found.st_mode):
-        raise OSError(errno.EINVAL, "it is not a regular file; `cp -a` clones the files of a directory")
-    writer = os.open(target, os.O_WRONLY | os.O_CREAT | os.O_EXCL, found.st_mode & 0o777)
+def _mark(writer: int, command: int) -> bool:
+    """Returns the result of `serve_mark`, or False if the mount does not know the command."""
     try:
-        if found.st_size and not _clone_whole(reader, writer):  # The kernel sends no request for an empty file.
-            os.ftruncate(writer, 0)
-            _clone_in_ranges(reader, writer)
-        os.fsync(writer)
-        return os.fstat(writer).st_size
-    except BaseException:
-        with suppress(OSError):
-            target.unlink()
-        raise
-    finally:
-        os.close(writer)
-
-
-def _mark(writer: int) -> bool:
-    """Marks the target, and returns whether it is a clone by now."""
-    try:
-        return bool(fcntl.ioctl(writer, MARK))
+        return bool(fcntl.ioctl(writer, command))
     except OSError as error:
         if error.errno != errno.ENOTTY:
             raise
         return False
-
-
-def _clone_whole(reader: int, writer: int) -> bool:
-    """Returns False if the mount lacks Capability.WHOLE_CLONES, or if the kernel has not asked it. The copy of one byte
-    also shows each mount whether the kernel sends such requests."""
-    _mark(writer)
-    try:
-        count = os.copy_file_range(reader, writer, 1, 0, 0)
-    except OSError as error:
-        if error.errno == UNSHARED:
-            _require_sharing(writer)
-        raise
-    if not count:
-        raise OSError(errno.EAGAIN, "a program has emptied it meanwhile; repeat the command")
-    return _mark(writer)
 
 
 def _clone_in_ranges(reader: int, writer: int) -> None:

@@ -48,6 +48,8 @@ RECORD_LOCKED: Final = 1 << 34
 DEAD: Final = 1 << 35  # Its data or its locks may be lost, so all its requests fail.
 CLONING: Final = 1 << 36  # A copy into it clones the whole source.
 CLONED: Final = 1 << 37  # Such a copy has succeeded.
+PREPARING: Final = 1 << 38  # A copy into it only prepares that clone.
+UNPREPARED: Final = 1 << 39  # The last such copy has left work for another one.
 FLAGS: Final = DIRECTORY - 1
 
 RELEASING: Final = 1 << 62  # This is added to a handle whose RELEASE waits in the queue of the direct threads.

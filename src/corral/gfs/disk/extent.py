@@ -119,6 +119,10 @@ class ExtentTree(Tree):
         """The most blocks that one `insert` may need for nodes."""
         return self.root.level + 2
 
+    def _note(self, first: int, end: int) -> None:
+        for each in self.watchers:
+            each.add(first, end)
+
     def insert(self, blocks: BlockSource, logical: int, physical: int, count: int, written: bool = True) -> None:
         """Maps a range that was a hole."""
         self._insert(blocks, (logical, physical if written else physical | MARK, count))
@@ -132,12 +136,16 @@ class ExtentTree(Tree):
         index = bisect_right(leaf.starts, extents[0][0])
         assert index, "GFS-10"
         assert index == leaf.count or extents[-1][0] + extents[-1][2] <= leaf.starts[index], "GFS-10"
+        if self.watchers:
+            self._note(extents[0][0], extents[-1][0] + extents[-1][2])
         leaf.replace(index, index, [(logical, physical | SHARE, count) for logical, physical, count in extents])
         self._journal(blocks, leaf)
 
     def _insert(self, blocks: BlockSource, extent: Extent) -> None:
         last = self.last
-        logical, _, count = extent
+        logical, physical, count = extent
+        if self.watchers and physical < MARK:
+            self._note(logical, logical + count)
         path = self._path(logical)
         leaf = path[-1]
         index = bisect_right(leaf.starts, logical)
@@ -172,6 +180,8 @@ class ExtentTree(Tree):
         index = leaf.index(first)
         logical, physical, count = leaf.item(index)
         assert logical <= first < end <= logical + count, "GFS-10"
+        if self.watchers and mark != SHARE:
+            self._note(first, end)
         middle: Extent = (first, (place or (physical & NUMBER) + first - logical) | mark, end - first)
         low, high = index, index + 1
         before: list[Extent] = []
@@ -206,6 +216,8 @@ class ExtentTree(Tree):
         index = path[-1].index(first)
         logical, physical, count = path[-1].item(index)
         assert logical <= first < end <= logical + count, "GFS-10"
+        if self.watchers:
+            self._note(first, end)
         rest: list[Extent] = []
         if first > logical:
             assert end == logical + count, "GFS-10"

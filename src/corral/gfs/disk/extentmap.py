@@ -6,7 +6,7 @@ need their range loaded.
 """
 
 from bisect import bisect_right
-from typing import Final
+from typing import Final, final
 
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.extentnode import COUNT_MAX, END, MARK, NO_STAMP, NUMBER, SHARE, Extent, ExtentNode, Stamp
@@ -15,18 +15,43 @@ from corral.gfs.disk.meta import Read, ReadAll
 from corral.gfs.locking.glock import Glock
 
 BESIDE: Final = 32  # leaves that `load_beside` reads together
+CHANGES_MAX: Final = 1 << 18  # Beyond so many ranges, all blocks of a file count as changed.
+
+
+@final
+class ChangedRanges:
+    """The ranges of a file whose blocks or content a change of its extents has replaced."""
+
+    def __init__(self) -> None:
+        self.ranges: list[tuple[int, int]] = []
+        self.is_full = False
+
+    def add(self, first: int, end: int) -> None:
+        ranges = self.ranges
+        if ranges and ranges[-1][1] == first:
+            ranges[-1] = ranges[-1][0], end
+        elif len(ranges) < CHANGES_MAX:
+            ranges.append((first, end))
+        else:
+            self.is_full = True
+
+    def take(self) -> list[tuple[int, int]]:
+        taken = [(0, END)] if self.is_full else self.ranges
+        self.ranges, self.is_full = [], False
+        return taken
 
 
 class ExtentMap:
     """The extents of one file. `root` has the dinode's items, and `height` levels of nodes lie below it."""
 
-    __slots__ = ("_blocks", "_loads_beside", "glock", "inode", "root")
+    __slots__ = ("_blocks", "_loads_beside", "glock", "inode", "root", "watchers")
 
     def __init__(self, inode: int, glock: Glock, stamp: Stamp = NO_STAMP) -> None:
         self._blocks = 0  # the size of the filesystem, if nodes may have to be read
         self._loads_beside = False
         self.inode = inode
         self.glock = glock
+        self.watchers: tuple[ChangedRanges, ...] = ()  # Each prepared clone of the file has one.
         # The root is journaled only as a part of the dinode.
         self.root = ExtentNode(inode, glock, inode, 0, is_loaded=True, stamp=stamp)
 

@@ -16,15 +16,17 @@ from typing import Any, Final, final
 
 from corral.api.gfs import CLONE_MIN, O_ACCMODE, O_DSYNC, O_RDONLY, O_RDWR, O_SYNC
 from corral.base.capabilities import Capability
+from corral.gfs.cache.grants import BlockRange
 from corral.gfs.cache.inode import Inode
 from corral.gfs.disk import format as fmt
-from corral.gfs.disk.extentnode import Extent
+from corral.gfs.disk.extentnode import END, Extent
 from corral.gfs.disk.family import Family
 from corral.gfs.disk.format import BLOCK, BlockDamaged
 from corral.gfs.locking.features import CLONES
 from corral.gfs.locking.glock import EX
 from corral.gfs.ops.content import SIZE_MAX, Content, clear_suidgid
 from corral.gfs.ops.handles import OpenHandle
+from corral.gfs.ops.preparation import Exclusion, Preparation
 from corral.gfs.ops.protection import refuse_protected
 from corral.gfs.ops.reading import read_runs
 from corral.gfs.ops.sharing import STEPS, extents_of
@@ -33,10 +35,15 @@ from corral.gfs.space.creation import Creation
 from corral.gfs.space.families import done
 from corral.gfs.space.superblocks import FeatureSwitch, Superblocks
 
+CALL_HOLDS: Final = 32  # One call of `prepare_whole` holds the files so often.
+HOLD_EXTENTS: Final = 128  # In the first round, one hold does the work of so many extents.
+HOLD_DOUBLINGS: Final = 5
+RANGE_EXTENTS: Final = 16  # A changed range costs as much as so many extents.
+
 
 @final
 class Clones:
-    """Implements `Cloning` and `WholeCloning` of `corral.api.gfs`. A range of less than `least` bytes is not shared."""
+    """Implements `Cloning` and `WholeCloning` of `corral.api.gfs`. Fewer than `least` bytes are not shared."""
 
     def __init__(self, content: Content, creation: Creation, superblocks: Superblocks) -> None:
         self.least = CLONE_MIN
@@ -85,19 +92,12 @@ class Clones:
     # --- a whole file ------------------------------------------------------------------------------------------------
 
     async def clone_whole(self, source: int, target: int, *, kill_suidgid: bool) -> int:
-        reader, writer = self._open_files(source, target)
+        reader, writer = self._open_whole(source, target)
         volume, original, clone = self._volume, reader.inode, writer.inode
-        if original.number == clone.number:
-            raise OSError(EINVAL, "source and target are the same file")
         with await volume.changes.enter():
-            await volume.throttle()
-            await self._hold(original, clone)
-            if self._has_enough(original) and not self._switch.is_on:
-                self._drop(original, clone)  # The switch allows no hold, and a small file must leave it off.
-                await self._enable()
-                await self._hold(original, clone)
+            await self._hold_whole(original, clone)
             try:
-                await self._fill(original, clone, kill_suidgid)
+                await self._fill(original, writer, kill_suidgid)
                 size, shown = clone.size, self._show(clone)
             finally:
                 self._drop(original, clone)
@@ -106,40 +106,90 @@ class Clones:
         await self._sync_as_opened(writer)
         return size
 
+    def _open_whole(self, source: int, target: int) -> tuple[OpenHandle, OpenHandle]:
+        reader, writer = self._open_files(source, target)
+        if reader.inode.number == writer.inode.number:
+            raise OSError(EINVAL, "source and target are the same file")
+        return reader, writer
+
+    async def _hold_whole(self, source: Inode, target: Inode) -> None:
+        await self._volume.throttle()
+        await self._hold(source, target)
+        if self._has_enough(source) and not self._switch.is_on:
+            self._drop(source, target)  # The switch allows no hold, and a small file must leave it off.
+            await self._enable()
+            await self._hold(source, target)
+
     def _has_enough(self, source: Inode) -> bool:
         return source.extents is not None and source.size >= self.least
 
-    async def _fill(self, source: Inode, target: Inode, kill_suidgid: bool) -> None:
-        content = self._content
-        _refuse_unfit(source, target)
-        if target.size:
-            raise OSError(EINVAL, "the target is not empty")
+    async def _fill(self, source: Inode, writer: OpenHandle, kill_suidgid: bool) -> None:
+        target = writer.inode
+        _refuse_unfit_or_filled(source, target)
         await self._settle(source)
-        await content.before_change(target)
-        await content.free_behind(target, 0)  # An empty file can have reserved blocks.
         try:
             if self._has_enough(source):
-                await self._share_all(source, target)
-            elif source.size:
-                await self._copy_all(source, target)
+                await self._share_rest(source, writer)
+            else:
+                await self._empty(writer)
+                if source.size:
+                    await self._copy_all(source, target)
         except OSError as error:
             with suppress(OSError):  # Otherwise the next change of the file frees them, or its removal.
-                await content.free_behind(target, 0)
+                await self._empty(writer)
             raise error
         if kill_suidgid:
             clear_suidgid(target)
         target.mtime_ns = target.ctime_ns = self._volume.world.wall_ns()
         self._volume.touch(target)
 
-    async def _share_all(self, source: Inode, target: Inode) -> None:
+    async def _empty(self, writer: OpenHandle) -> None:
+        """Frees the blocks of an empty file, which are reserved or belong to an unfinished clone."""
+        _end_preparation(writer)
+        await self._content.before_change(writer.inode)
+        await self._content.free_behind(writer.inode, 0)
+
+    async def _begin(self, source: Inode, writer: OpenHandle) -> Preparation:
         """Until the last step, each commit shows the target as a file that is being cut to size 0 (GFS-154)."""
-        await self._content.unstuff(target)
-        target.flags |= fmt.TRUNCATING
-        at = 0
-        while at < source.size:
-            at = await self._step(source, 0, target, at, source.size)
+        target, preparation = writer.inode, writer.preparation
+        if preparation is None or not preparation.fits(source, target):
+            await self._empty(writer)
+            await self._content.unstuff(target)
+            target.flags |= fmt.TRUNCATING
+            preparation = writer.preparation = Preparation(source, target)
+        return preparation
+
+    async def _share_rest(self, source: Inode, writer: OpenHandle) -> None:
+        target, preparation = writer.inode, await self._begin(source, writer)
+        preparation.next_round(extents_of(source))
+        _end_preparation(writer)
+        for first, end in preparation.ranges:
+            await self._catch_up(source, target, first, end)
         target.flags &= ~fmt.TRUNCATING
-        target.size = at
+        target.size = source.size
+
+    async def _catch_up(self, source: Inode, target: Inode, block: int, end: int) -> None:
+        """Gives the target the source's written blocks among [block, end), and no others. Two files have the same
+        content wherever they have the same block."""
+        volume, blocks, ours, theirs = self._volume, _blocks_of(source), extents_of(target), extents_of(source)
+        while block < end:
+            await volume.walk_to(ours, block)
+            logical, physical, count, _ = ours.find(block)
+            upto = min(end, logical + count, blocks if block < blocks else END)
+            if not physical:
+                if block < blocks:
+                    upto = await self._step(source, 0, target, block * BLOCK, upto * BLOCK) // BLOCK
+                block = upto
+                continue
+            is_same = False
+            if block < blocks:
+                await volume.load_extents(theirs, block, block + 1)
+                start, place, length, written = theirs.find(block)
+                upto, is_same = min(upto, start + length), written and place - start == physical - logical
+            if is_same:
+                block = upto
+            else:
+                await self._content.sharing.punch(target, block, upto)
 
     async def _copy_all(self, source: Inode, target: Inode) -> None:
         volume, size, blocks = self._volume, source.size, (source.size + BLOCK - 1) // BLOCK
@@ -168,6 +218,72 @@ class Clones:
         target.view.extension_sent(0, target.size, 1)
         dropped = kernel.notify(target, kernel.notifier.invalidate_inode(kernel.ino_of(target.number)))
         return kernel.raise_size(target, dropped)
+
+    # --- a whole file, beside a writer -------------------------------------------------------------------------------
+
+    async def prepare_whole(self, source: int, target: int) -> bool:
+        reader, writer = self._open_whole(source, target)
+        if not reader.inode.write_opens:  # Each step would take the file from a writer on another node.
+            return True
+        for _ in range(CALL_HOLDS):
+            with await self._volume.changes.enter():
+                if await self._prepare(reader.inode, writer):
+                    return True
+        return False
+
+    async def _prepare(self, source: Inode, writer: OpenHandle) -> bool:
+        """Holds both files for a few steps, and returns whether the last hold should come next."""
+        target, exclusion = writer.inode, Exclusion()
+        try:
+            while True:
+                await self._hold_whole(source, target)
+                try:
+                    outcome = await self._prepare_held(source, writer, exclusion)
+                finally:
+                    self._drop(source, target)
+                if not isinstance(outcome, BlockRange):
+                    return outcome
+                left = self._volume.world.future()
+                outcome.waiters.append(left)
+                await left
+        finally:
+            exclusion.leave()
+
+    async def _prepare_held(self, source: Inode, writer: OpenHandle, exclusion: Exclusion) -> bool | BlockRange:
+        """Returns the result of `_prepare`, or the range of a transfer that must end first. Each round makes the holds
+        longer, so that the writers of the source get fewer turns, and cannot stay ahead."""
+        _refuse_unfit_or_filled(source, writer.inode)
+        if not self._has_enough(source):
+            return True
+        volume, extents, preparation = self._volume, extents_of(source), await self._begin(source, writer)
+        if source.data is not None:
+            await volume.data.write_clean(source.data)
+        if source.grant is not None and not source.grant.is_active:
+            await volume.grants.withdraw(source.number)
+        if not preparation.ranges:
+            preparation.next_round(extents)
+        preparation.watch(extents, _blocks_of(source))
+        ranges, budget = preparation.ranges, HOLD_EXTENTS << min(preparation.rounds, HOLD_DOUBLINGS)
+        while ranges and budget > 0:
+            first, end = ranges[-1]
+            await volume.walk_to(extents, first)
+            grant = source.grant if source.grant is not None and source.grant.is_active else None
+            if (busy := exclusion.take(grant, first, min(end, extents.leaf_end(first)))) is not None:
+                return busy
+            upto = exclusion.entry.end
+            budget -= RANGE_EXTENTS + min(upto - first, extents.leaf_of(first).count) * (upto < end)
+            await self._catch_up(source, writer.inode, first, upto)
+            exclusion.leave()
+            ranges[-1:] = [(upto, end)] if upto < end else []
+        return preparation.is_ready
+
+    async def exclusive_bytes(self, handle: int, offset: int) -> tuple[int, int]:
+        inode, total, block = self._content.handles.get(handle).inode, 0, min(offset // BLOCK, END)
+        for _ in range(CALL_HOLDS):
+            if block < END:
+                counted, block = await self._content.sharing.count_exclusive(inode, block)
+                total += counted
+        return total * BLOCK, block * BLOCK if block < END else 0
 
     # --- a range -----------------------------------------------------------------------------------------------------
 
@@ -377,6 +493,22 @@ class Clones:
         target.mtime_ns = target.ctime_ns = self._volume.world.wall_ns()
         self._volume.touch(target)
         return at
+
+
+def _blocks_of(inode: Inode) -> int:
+    return (inode.size + BLOCK - 1) // BLOCK
+
+
+def _end_preparation(writer: OpenHandle) -> None:
+    if writer.preparation is not None:
+        writer.preparation.end()
+        writer.preparation = None
+
+
+def _refuse_unfit_or_filled(source: Inode, target: Inode) -> None:
+    _refuse_unfit(source, target)
+    if target.size:
+        raise OSError(EINVAL, "the target is not empty")
 
 
 def _refuse_unfit(source: Inode, target: Inode) -> None:

@@ -6,6 +6,7 @@ from typing import Final, final
 from corral.api.gfs import O_ACCMODE, O_DIRECT, O_DSYNC, O_EXEC, O_RDONLY, O_RDWR, Opened, is_direct, is_mappable
 from corral.gfs.cache.inode import Inode
 from corral.gfs.cache.inodetable import InodeTable
+from corral.gfs.ops.preparation import Preparation
 
 
 @final
@@ -14,7 +15,7 @@ class OpenHandle:
     change the file through a mapping, which also needs the right to read. `sync`: each write must be durable when it
     returns. The server syncs only direct writes. After other writes, the kernel sends an FSYNC."""
 
-    __slots__ = ("direct", "flags", "inode", "is_directory", "mappable", "sync", "writable")
+    __slots__ = ("direct", "flags", "inode", "is_directory", "mappable", "preparation", "sync", "writable")
 
     def __init__(self, inode: Inode, flags: int, writable: bool, direct: bool = False) -> None:
         self.sync = direct and bool(flags & O_DSYNC)
@@ -24,6 +25,7 @@ class OpenHandle:
         self.writable = writable
         self.direct = direct
         self.mappable = is_mappable(flags, direct=direct)
+        self.preparation: Preparation | None = None  # This is set while the file is an unfinished clone.
 
     @property
     def may_become_mappable(self) -> bool:
@@ -83,6 +85,8 @@ class Handles:
         if handle is None:
             return None
         if handle.writable:
+            if handle.preparation is not None:
+                handle.preparation.end()
             handle.inode.paged_writers -= not handle.flags & O_DIRECT
             handle.inode.write_opens -= 1
             handle.inode.mappable -= handle.mappable

@@ -19,7 +19,7 @@ from corral.gfs.disk.extent import ExtentTree
 from corral.gfs.disk.extentnode import END, Extent
 from corral.gfs.disk.family import Family
 from corral.gfs.disk.format import BLOCK, TRUNCATING
-from corral.gfs.locking.glock import EX
+from corral.gfs.locking.glock import EX, SH
 from corral.gfs.space.allocation import Allocation, HeldGroups
 from corral.gfs.space.families import Families, done
 from corral.gfs.space.quota.admission import NO_INTENTS
@@ -29,6 +29,7 @@ from corral.gfs.volume import Volume
 UNIT: Final = 256  # A write through the cache copies aligned units of 1 MiB.
 SEARCH_SPANS: Final = 32  # The search for last references gives the file free after so many spans of runs.
 SEARCH_REST: Final = 10  # After a search, the next one waits a second and so many times as long as it has taken.
+COUNTED_RUNS: Final = 512
 STEPS: Final = 4  # A step with a family counts as so many steps of a walk (GFS-53).
 
 
@@ -235,6 +236,32 @@ class Sharing:
         if is_empty:
             await families.leave(inode)
         return END if is_empty else block
+
+    async def count_exclusive(self, inode: Inode, block: int) -> tuple[int, int]:
+        """Counts the blocks from `block` on that no other file has, for a few hundred extents. Returns their number,
+        and the block at which the count goes on, which is END after the last one. It holds the file itself."""
+        volume, families, total = self.volume, self.families, 0
+        await volume.hold(inode, SH)
+        try:
+            if (extents := inode.extents) is None:
+                return 0, END
+            family = await families.hold(inode) if inode.family else None
+            try:
+                for _ in range(COUNTED_RUNS):
+                    if block < END:
+                        await volume.walk_to(extents, block)
+                        logical, physical, count, _ = extents.find(block)
+                        end, references = logical + count, int(physical != 0)
+                        if family is not None and extents.is_shared(block):
+                            start, references, length = await families.run_of(family, physical + block - logical)
+                            end = min(end, logical + start + length - physical)
+                        total, block = total + (end - block) * (references == 1), end
+            finally:
+                if family is not None:
+                    families.drop(family)
+        finally:
+            volume.drop(inode, SH)
+        return total, block
 
     # --- giving up ---------------------------------------------------------------------------------------------------
 

@@ -2,7 +2,8 @@
 
 Programs on all mounts clone, write, map, punch, zero, cut and remove five files at the same time. One program uses a
 file at a time, so each file has one history. On every third seed the disk is almost full, and on every fourth the
-files count for quotas. One mount is killed. Then the log of the device is cut as in `gfs_crash`:
+files count for quotas. On two seeds of five, whole clones are prepared while their sources change (GFS-158). One mount
+is killed. Then the log of the device is cut as in `gfs_crash`:
 
   * a read returns exactly the model's bytes, so no change of one file shows in another (GFS-67);
   * after a crash or ENOSPC, each byte is that of the version that was synced last, or of a later one (GFS-70, GFS-71);
@@ -208,16 +209,37 @@ class Opened:
         await self.change(content, call, len(content))
         self.play.clones += 1
 
+    async def prepare_beside(self, source, write):
+        """Prepares a whole clone while its source changes, and abandons or finishes it."""
+
+        async def prepare():
+            try:
+                while not await self.filesystem.prepare_whole(source.handle, self.handle):
+                    pass
+            except OSError as error:
+                if error.errno != ENOSPC or not self.play.is_full:
+                    raise
+
+        for _ in range(self.rng.choice([1, 2, 3])):
+            task = self.filesystem.volume.world.spawn(prepare(), "prepare a clone")
+            for _ in range(self.rng.randrange(5)):
+                await self.rng.choice([write, write, write, source.truncate, source.fallocate, source.sync])()
+            await task
+        await self.compare()
+        if self.rng.random() < 0.8:
+            await self.clone_whole(source)
+            await self.compare()
+
     async def sync(self):
         await self.filesystem.fsync(self.ino, self.handle, data_only=self.rng.random() < 0.5)
         self.history.synced.append((len(self.history.log), len(self.history.versions) - 1))
 
 
 class Play:
-    def __init__(self, cluster, rng, *, is_full, has_quotas):
+    def __init__(self, cluster, rng, *, is_full, has_quotas, prepares=False):
         self.cluster, self.rng, self.is_full = cluster, rng, is_full
         self.histories = [History(name, cluster.disk.log) for name in NAMES]
-        self.has_quotas = has_quotas
+        self.has_quotas, self.prepares = has_quotas, prepares
         self.pumps = {}
         self.writes = self.clones = self.refused = self.operations = 0
 
@@ -268,7 +290,10 @@ class Play:
             raise
         if rng.random() < 0.5 or not origin.content:
             await write()
-        await (target.clone_whole if not history.content and rng.random() < 0.5 else target.clone_from)(source)
+        if self.prepares and not history.content:
+            await target.prepare_beside(source, write)
+        else:
+            await (target.clone_whole if not history.content and rng.random() < 0.5 else target.clone_from)(source)
         for _ in range(rng.choice([0, 0, 2, 5])):
             await rng.choice(
                 [write, write, target.write, target.truncate, target.fallocate, target.sync, source.sync]
@@ -368,7 +393,7 @@ def run(seed, steps=12, cuts=CUTS, story=None):
         base = bytearray(cluster.disk.content)
         cluster.disk.log = log = []
         cluster.story, cluster.story_time = story, log.__len__
-        play = Play(cluster, rng, is_full=seed % 3 == 2, has_quotas=seed % 4 == 1)
+        play = Play(cluster, rng, is_full=seed % 3 == 2, has_quotas=seed % 4 == 1, prepares=seed % 5 > 2)
         try:
             begun = cluster.world.run(play.run(steps))
         except ViolationError as error:

@@ -428,7 +428,7 @@ def test_a_whole_clone_is_empty_after_a_commit_and_a_crash_in_any_of_its_waits(m
 
 @caught_by("GFS-154", test_a_whole_clone_is_empty_after_a_commit_and_a_crash_in_any_of_its_waits)
 def test_plant_a_whole_clone_grows_with_each_step(monkeypatch: pytest.MonkeyPatch) -> None:
-    source.rewrite(monkeypatch, Clones, "_share_all", "target.flags |= fmt.TRUNCATING", "pass")
+    source.rewrite(monkeypatch, Clones, "_begin", "target.flags |= fmt.TRUNCATING", "pass")
 
 
 def test_a_whole_clone_has_one_moment_of_a_file_that_grows() -> None:

@@ -1,0 +1,102 @@
+"""What a prepared clone still has to do (docs/internals/design/clones.md). clones.py makes the steps.
+
+No write goes to a shared block (GFS-67). So each later change of a range that the target has got changes the extents of
+the source, whose tree notes it.
+
+Invariant GFS-158: a prepared clone differs from its source only in the ranges that the next round returns.
+"""
+
+from typing import Final, final
+
+from corral.gfs.cache.grants import BlockRange, Grant
+from corral.gfs.cache.inode import Inode
+from corral.gfs.disk.extent import ExtentTree
+from corral.gfs.disk.extentmap import ChangedRanges
+from corral.gfs.disk.extentnode import END
+
+FEW: Final = 32  # The last hold can do so many ranges, which take a few milliseconds.
+ROUNDS: Final = 24  # After so many rounds the last hold does the rest, however much that is.
+LOSSES: Final = 3  # It also does if another node has taken the source so often.
+
+
+@final
+class Preparation:
+    """The state of one open target. `ranges` has the blocks that this round must still compare, the next ones last."""
+
+    def __init__(self, source: Inode, target: Inode) -> None:
+        self.ranges: list[tuple[int, int]] = [(0, END)]
+        self.rounds = 0
+        self._source: Final = source
+        self._version: Final = target.content_version
+        self._watched: ExtentTree | None = None
+        self._changed: Final = ChangedRanges()
+        self._losses = 0
+        self._tail = END  # A step has taken the blocks from here on for lying behind the end of the source.
+
+    def fits(self, source: Inode, target: Inode) -> bool:
+        """Returns whether nothing else has changed the target, and both files can still share blocks."""
+        have_families = source.family and target.family
+        is_related = not have_families or source.family_formal == target.family_formal
+        return source is self._source and target.content_version == self._version and is_related
+
+    def watch(self, extents: ExtentTree, blocks: int) -> None:
+        """Begins a hold that is not the last one. The source has these extents and so many blocks."""
+        self._tail = min(self._tail, blocks)
+        if extents is not self._watched:
+            self._losses += self._watched is not None
+            self.end()
+            self._watched, self.ranges = extents, [(0, END)]
+            extents.watchers += (self._changed,)
+
+    def next_round(self, extents: ExtentTree) -> None:
+        """Adds the ranges that may have changed since the last round. A file can grow without a change of its extents,
+        because a crash leaves written blocks behind its end."""
+        if extents is self._watched:
+            self.ranges += [(self._tail, END), *self._changed.take()]
+        else:
+            self.ranges = [(0, END)]
+        self._tail = END
+        self.rounds += 1
+
+    @property
+    def is_ready(self) -> bool:
+        """Returns whether the last hold should come next."""
+        is_small = not self._changed.is_full and len(self._changed.ranges) <= FEW
+        return self._losses >= LOSSES or (not self.ranges and (is_small or self.rounds >= ROUNDS))
+
+    def end(self) -> None:
+        if (extents := self._watched) is not None:
+            extents.watchers = tuple([each for each in extents.watchers if each is not self._changed])
+        self._watched = None
+        self._changed.take()
+
+
+@final
+class Exclusion:
+    """Keeps the transfers of a grant out of the range on which a step works (GFS-71)."""
+
+    def __init__(self) -> None:
+        self.entry: Final = BlockRange()
+        self._grant: Grant | None = None
+
+    def take(self, grant: Grant | None, first: int, end: int) -> BlockRange | None:
+        """Takes the start of the blocks [first, end), which `entry` then has. Returns a range for which the caller must
+        wait first, without a glock. The entry stays meanwhile, so that later requests cannot keep the caller waiting."""
+        entry = self.entry
+        if grant is None or grant is not self._grant or entry.first != first or entry.end > end:
+            self.leave()
+            while grant is not None and (other := grant.excluding(first, end)) is not None:
+                if other.first <= first:
+                    return other
+                end = other.first
+            entry.first, entry.end = first, end
+            if grant is None:
+                return None
+            grant.enter(entry, first, end, is_exclusive=True)
+            self._grant = grant
+        return grant.overlapping(first, entry.end, entry)
+
+    def leave(self) -> None:
+        if self._grant is not None:
+            self._grant.leave(self.entry)
+            self._grant = None
