@@ -86,6 +86,7 @@ def test_an_old_name_restores_no_file_whose_dinode_a_later_one_has_used() -> Non
         pytest.param(300146006, id="freed index nodes use up the count"),
         pytest.param(65361994006, id="an old image from a damaged journal makes the count right"),
         pytest.param(145203962002, id="a leaf behind the end fits the count better than the real one"),
+        pytest.param(666529602005, id="freed index nodes make the count seem right"),
         pytest.param(100034001, id="an index node has its former content as a leaf"),
     ],
 )

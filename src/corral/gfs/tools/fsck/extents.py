@@ -226,7 +226,8 @@ class FoundExtents:
         inode, tree = parts.inode, parts.tree
         lacks_nodes = bool(tree.gaps) or tree.hides_leaves
         leaves, inner = await self._candidates(inode.number, inode.stamp, tree.nodes) if lacks_nodes else ([], [])
-        lost_nodes = sum(gap.level >= 0 for gap in tree.gaps) + len(inner) * any(gap.level > 1 for gap in tree.gaps)
+        used = sum([await self._groups.shows_use(at) for at in inner])  # Freed ones could make the count seem right.
+        lost_nodes = sum(gap.level >= 0 for gap in tree.gaps) + used * any(gap.level > 1 for gap in tree.gaps)
         lacking = inode.blocks - parts.blocks - lost_nodes
         mapped = merged([(logical, logical + count) for logical, _, count in tree.items])
         spans: list[Range] = []
