@@ -76,6 +76,7 @@ nav:
       - docs/workloads/libvirt.md
       - docs/workloads/high-availability.md
       - docs/workloads/migration.md
+      - docs/workloads/snapshots.md
       - docs/workloads/proxmox.md
       - docs/workloads/file-servers.md
       - docs/workloads/containers.md
@@ -162,6 +163,7 @@ nav:
           - Process groups: docs/internals/design/groups.md
           - Ports and services: docs/internals/design/ports.md
           - The restart of guests: docs/internals/design/guests.md
+          - Snapshots: docs/internals/design/snapshots.md
           - Replicated recipes: docs/internals/design/replicas.md
           - The filesystem: docs/internals/design/gfs.md
           - Record locks: docs/internals/design/record-locks.md

@@ -37,7 +37,7 @@ def guest() -> None:
     """Restart the guests of libvirt when their host fails. NAME is the name of a guest in libvirt."""
 
 
-def _run(socket: str, as_json: bool, operation: Callable[["Operations"], Awaitable[list[str]]]) -> None:
+def run_operation(socket: str, as_json: bool, operation: Callable[["Operations"], Awaitable[list[str]]]) -> None:
     from corral.guests.operations import connected
 
     async def run() -> list[str]:
@@ -112,7 +112,7 @@ def protect(socket: str, name: str, priority: int, *, apart: str | None, hosts: 
         allowed = {nodenames.find(each.strip(), nodes) for each in (hosts or "").split(",") if each.strip()}
         return operations.protect(name, wanted, apart, None if hosts is None else tuple(sorted(allowed)))
 
-    _run(socket, as_json, operation)
+    run_operation(socket, as_json, operation)
 
 
 @guest.command()
@@ -121,7 +121,7 @@ def protect(socket: str, name: str, priority: int, *, apart: str | None, hosts: 
 @acts_through_member_here
 def unprotect(socket: str, name: str, as_json: bool) -> None:
     """End the protection of the guest NAME. A running guest goes on."""
-    _run(socket, as_json, lambda operations: operations.unprotect(name))
+    run_operation(socket, as_json, lambda operations: operations.unprotect(name))
 
 
 @guest.command()
@@ -137,7 +137,7 @@ def start(socket: str, name: str, timeout: int, *, force: bool, yes: bool, as_js
         confirm_unless(
             yes, f"corral cannot check this. Is {name} certainly off, and are its recorded disks the newest?"
         )
-    _run(socket, as_json, lambda operations: operations.start(name, timeout, force=force))
+    run_operation(socket, as_json, lambda operations: operations.start(name, timeout, force=force))
 
 
 @guest.command()
@@ -148,7 +148,7 @@ def start(socket: str, name: str, timeout: int, *, force: bool, yes: bool, as_js
 @acts_through_member_here
 def stop(socket: str, name: str, timeout: int, *, force: bool, as_json: bool) -> None:
     """Shut a protected guest down. It stays off, even if its host fails at this moment."""
-    _run(socket, as_json, lambda operations: operations.stop(name, timeout, force=force))
+    run_operation(socket, as_json, lambda operations: operations.stop(name, timeout, force=force))
 
 
 @guest.command()
@@ -163,7 +163,7 @@ def migrate(socket: str, name: str, node: str | None, as_json: bool) -> None:
         nodes = ((each.id, each.name) for each in operations.members.nodes)
         return operations.migrate(name, 0 if node is None else nodenames.find(node, nodes))
 
-    _run(socket, as_json, operation)
+    run_operation(socket, as_json, operation)
 
 
 @guest.command()
@@ -173,7 +173,7 @@ def migrate(socket: str, name: str, node: str | None, as_json: bool) -> None:
 @acts_through_member_here
 def snapshot(socket: str, name: str, *, merge: bool, as_json: bool) -> None:
     """Send the writes of a running guest to overlays, so that its images can be copied. It prints their paths."""
-    _run(socket, as_json, lambda operations: operations.snapshot(name, merge=merge))
+    run_operation(socket, as_json, lambda operations: operations.snapshot(name, merge=merge))
 
 
 @guest.command()

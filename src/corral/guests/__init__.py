@@ -39,6 +39,7 @@ GUEST-1 to GUEST-9 are invariants (docs/internals/invariants.md). These are the 
                  admission   answers the hook
                  migration   moves guests away
                  requests    carries out the commands of operators
+                 snapshots   makes, restores and schedules snapshots; it is a package with its own terms
     programs     main        starts the keeper and the service
                  keeper      halts the guests of an isolated host, and feeds the watchdog
                  hook        asks the service before libvirt starts a guest

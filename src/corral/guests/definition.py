@@ -177,6 +177,11 @@ def migration_obstacle(xml: str, *, can_migrate_virtiofs: bool) -> str:
     return "this libvirt migrates no guest with a shared directory" * (has_virtiofs and not can_migrate_virtiofs)
 
 
+def has_agent(xml: str) -> bool:
+    """Returns whether the guest agent is connected, by the XML of a running guest."""
+    return _attribute(_root(xml), "devices/channel/target[@name='org.qemu.guest_agent.0']", "state") == "connected"
+
+
 def has_cpu_of_host(xml: str) -> bool:
     return _attribute(_root(xml), "cpu", "mode") in ("host-passthrough", "maximum")
 
@@ -248,6 +253,11 @@ def with_snapshots(definition: Definition, packed: bytes) -> Definition:
     if packed == definition.snapshots or len(packed) > PACKED_MAX:
         return definition
     return replace(definition, snapshots=packed, recorded=_after(definition.snapshots, definition.recorded))
+
+
+def in_place_of(new: Definition, old: Definition) -> Definition:
+    """Returns a definition that replaces a recorded one. A copy of the old one then counts as no edit (GUEST-9)."""
+    return replace(new, recorded=_after(old.xml, _after(old.snapshots, old.recorded)))
 
 
 def _after(replaced: str | bytes, recorded: tuple[str, ...]) -> tuple[str, ...]:

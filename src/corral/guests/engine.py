@@ -225,6 +225,8 @@ class Restarter:
                 return f"its QEMU has been starting on {host} for more than {ORDER_S} s; see the log of libvirt there"
         if guest.runners or guest.starter:
             return ""
+        if guest.restoring:
+            return rules.RESTORING
         if guest.definition.obstacle:
             return f"its protection is suspended, because {guest.definition.obstacle}"
         if not facts.is_current:

@@ -14,6 +14,7 @@ import sys
 from html import unescape
 
 DIRECTORY = ".guests"
+SNAPSHOTS = ".snapshots"
 STATE = "/var/lib/corral-guests"
 PROTECTED = "protected"  # This file in STATE lists the guests that had a record when the service last read them.
 TEST_NAME = "corral-hook-test"  # The service starts a guest of this name to learn whether libvirt runs the hook.
@@ -23,16 +24,21 @@ PREFIX = "corral: "
 ADMITTED = "admitted"
 
 
-def corral_mounts() -> dict[str, str]:
-    """Returns the device number of each mount point of corral, without accessing those mounts."""
-    found = {}
+def mount_table() -> dict[str, tuple[str, str]]:
+    """Returns for each mount point of corral its device number, and the directory of the filesystem that it shows. It
+    does not access those mounts."""
+
+    def text(field: bytes) -> str:
+        return os.fsdecode(re.sub(rb"\\([0-7]{3})", lambda match: bytes([int(match[1], 8)]), field))
+
     with open("/proc/self/mountinfo", "rb") as table:
-        for line in table:
-            if b" - fuse.corral " in line:
-                _, _, device, _, path, *_ = line.split()
-                path = re.sub(rb"\\([0-7]{3})", lambda match: bytes([int(match[1], 8)]), path)
-                found[os.fsdecode(path)] = device.decode()
-    return found
+        rows = [line.split() for line in table if b" - fuse.corral " in line]
+    return {text(row[4]): (row[2].decode(), text(row[3])) for row in rows}
+
+
+def corral_mounts() -> dict[str, str]:
+    """Returns the device number of each mount point of corral."""
+    return {path: device for path, (device, _) in mount_table().items()}
 
 
 def listed_guests(state: str) -> "set[str] | None":

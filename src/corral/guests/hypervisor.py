@@ -88,23 +88,23 @@ class Hypervisor:
         self._bandwidth: Final = bandwidth
         self._is_direct: Final = is_direct
         self._signalled: Final[set[str]] = set()  # The QEMUs of these guests have got a signal such as SIGTERM.
-        self._libvirt: Final = load_libvirt()
+        self.libvirt: Final = load_libvirt()
         self._uri: Final = uri
         self._changed: Final = changed
         self._connection: Any = None
         self._has_hook = False
         self._memory: dict[tuple[str, int], int] = {}
         self._definitions: dict[str, tuple[object, Copy]] = {}
-        self._libvirt.registerErrorHandler(lambda *_: None, None)
-        self._libvirt.virEventRegisterDefaultImpl()
+        self.libvirt.registerErrorHandler(lambda *_: None, None)
+        self.libvirt.virEventRegisterDefaultImpl()
         threading.Thread(target=self._take_events, daemon=True).start()
 
     def _take_events(self) -> None:
         while True:
-            self._libvirt.virEventRunDefaultImpl()
+            self.libvirt.virEventRunDefaultImpl()
 
     def _event(self, _connection: Any, domain: Any, event: int, detail: int, _nothing: None) -> None:
-        libvirt, uuid = self._libvirt, domain.UUIDString()
+        libvirt, uuid = self.libvirt, domain.UUIDString()
         if (event, detail) == (libvirt.VIR_DOMAIN_EVENT_SHUTDOWN, libvirt.VIR_DOMAIN_EVENT_SHUTDOWN_HOST):
             self._signalled.add(uuid)
         elif event == libvirt.VIR_DOMAIN_EVENT_STOPPED:
@@ -150,22 +150,28 @@ class Hypervisor:
             raise ClusterError("libvirt is not connected")
         try:
             yield self._connection
-        except self._libvirt.libvirtError as error:
+        except self.libvirt.libvirtError as error:
             _, is_refusal, reason = str(error).partition(
                 f" status 1: {PREFIX}"
             )  # libvirt adds the command of the hook.
             raise ClusterError((reason if is_refusal else f"libvirt reports: {error}").strip()) from None
 
+    @contextmanager
+    def domain(self, uuid: str) -> Iterator[Any]:
+        """Gives blocking code a guest of libvirt-python."""
+        with self._connected() as connection:
+            yield connection.lookupByUUIDString(uuid)
+
     def _connect(self) -> None:
         if self._connection is not None and not self._connection.isAlive():
-            with suppress(self._libvirt.libvirtError):
+            with suppress(self.libvirt.libvirtError):
                 self._connection.domainEventDeregister(self._event)
             self._connection = None
         if self._connection is None:
             try:
-                connection = self._libvirt.open(self._uri)
+                connection = self.libvirt.open(self._uri)
                 connection.domainEventRegister(self._event, None)
-            except self._libvirt.libvirtError as error:
+            except self.libvirt.libvirtError as error:
                 raise ClusterError(f"libvirt cannot be reached: {error}") from None
             self._connection, self._has_hook = connection, False
 
@@ -175,16 +181,16 @@ class Hypervisor:
         self._connect()
         found, memory = {}, {}
         with self._connected() as connection:
-            for domain, values in connection.getAllDomainStats(self._libvirt.VIR_DOMAIN_STATS_STATE):
+            for domain, values in connection.getAllDomainStats(self.libvirt.VIR_DOMAIN_STATS_STATE):
                 uuid, state, reason = domain.UUIDString(), values["state.state"], values["state.reason"]
-                if state == self._libvirt.VIR_DOMAIN_SHUTOFF:
-                    is_killed = reason == self._libvirt.VIR_DOMAIN_SHUTOFF_SHUTDOWN and uuid in self._signalled
+                if state == self.libvirt.VIR_DOMAIN_SHUTOFF:
+                    is_killed = reason == self.libvirt.VIR_DOMAIN_SHUTOFF_SHUTDOWN and uuid in self._signalled
                     found[uuid] = Domain(domain.name(), End.CRASHED if is_killed else REASONS.get(reason, End.UNKNOWN))
                     continue
-                with suppress(self._libvirt.libvirtError):  # A transient guest may be gone already.
+                with suppress(self.libvirt.libvirtError):  # A transient guest may be gone already.
                     memory[uuid, domain.ID()] = self._memory.get((uuid, domain.ID())) or domain.maxMemory() << 10
-                is_up = state != self._libvirt.VIR_DOMAIN_PAUSED or reason not in NOT_UP
-                is_up &= state != self._libvirt.VIR_DOMAIN_SHUTDOWN  # The source of a migration ends in this way too.
+                is_up = state != self.libvirt.VIR_DOMAIN_PAUSED or reason not in NOT_UP
+                is_up &= state != self.libvirt.VIR_DOMAIN_SHUTDOWN  # The source of a migration ends in this way too.
                 size, pause = memory.get((uuid, domain.ID()), 0), PAUSES.get((state, reason), "")
                 found[uuid] = Domain(domain.name(), None, is_up, size, self._has_io_error(state, reason), pause)
         self._memory = memory
@@ -193,7 +199,7 @@ class Hypervisor:
         return found
 
     def _has_io_error(self, state: int, reason: int) -> bool:
-        return (state, reason) == (self._libvirt.VIR_DOMAIN_PAUSED, self._libvirt.VIR_DOMAIN_PAUSED_IOERROR)
+        return (state, reason) == (self.libvirt.VIR_DOMAIN_PAUSED, self.libvirt.VIR_DOMAIN_PAUSED_IOERROR)
 
     @_to_look
     def check_hook(self) -> None:
@@ -202,8 +208,8 @@ class Hypervisor:
         if not self._has_hook:
             with self._connected() as connection:
                 try:
-                    connection.createXML(TEST_XML, self._libvirt.VIR_DOMAIN_START_PAUSED).destroy()
-                except self._libvirt.libvirtError as error:
+                    connection.createXML(TEST_XML, self.libvirt.VIR_DOMAIN_START_PAUSED).destroy()
+                except self.libvirt.libvirtError as error:
                     if TEST_REFUSAL not in str(error):
                         raise
                     self._has_hook = True
@@ -230,7 +236,7 @@ class Hypervisor:
     def _copy_of(self, domain: Any) -> Copy:
         """Reads the definitions, snapshots and backup files of a guest. It also disables the guest's autostart, because
         libvirt would otherwise start a guest that should stay off."""
-        libvirt, secure = self._libvirt, self._libvirt.VIR_DOMAIN_XML_SECURE
+        libvirt, secure = self.libvirt, self.libvirt.VIR_DOMAIN_XML_SECURE
         live = definition.parse(domain.XMLDesc(secure)) if domain.isActive() else None
         if live and definition.has_cpu_of_host(live.xml):
             with suppress(libvirt.libvirtError):
@@ -261,7 +267,7 @@ class Hypervisor:
     def lacks(self, definitions: Sequence[Definition]) -> dict[str, tuple[list[str], str]]:
         """Returns two results for each guest, by UUID: the reasons why this host could not start the guest, and the
         reason why the guest could not migrate here. libvirt is asked only once for guests with the same needs."""
-        libvirt, interfaces = self._libvirt, set(os.listdir("/sys/class/net"))
+        libvirt, interfaces = self.libvirt, set(os.listdir("/sys/class/net"))
 
         @cache
         def refusal(function: str, *arguments: object) -> str:
@@ -317,7 +323,7 @@ class Hypervisor:
     def reach(self, uri: str) -> None:
         """Raises ClusterError unless this host can connect to another libvirt."""
         with self._connected():
-            self._libvirt.open(uri).close()
+            self.libvirt.open(uri).close()
 
     # -- the actions
 
@@ -330,7 +336,7 @@ class Hypervisor:
     def undefine(self, uuid: str, seen: Copy) -> None:
         """Removes a guest that belongs to another host from this libvirt, unless it has changed since `seen`. It keeps
         all files: the NVRAM, the state of the TPM, and the data of snapshots and checkpoints."""
-        libvirt = self._libvirt
+        libvirt = self.libvirt
         flags = libvirt.VIR_DOMAIN_UNDEFINE_MANAGED_SAVE | libvirt.VIR_DOMAIN_UNDEFINE_KEEP_NVRAM
         with self._connected() as connection:
             domain = connection.lookupByUUIDString(uuid)
@@ -345,7 +351,7 @@ class Hypervisor:
     def define_snapshots(self, uuid: str, packed: bytes) -> None:
         """Defines those snapshots and checkpoints in `packed` that this libvirt does not list for the guest. Only their
         metadata is created, because their data is in the images already."""
-        libvirt, wanted = self._libvirt, definition.unpack(packed)
+        libvirt, wanted = self.libvirt, definition.unpack(packed)
         with self._connected() as connection:
             domain = connection.lookupByUUIDString(uuid)
             known = {each.getName() for each in domain.listAllSnapshots()}
@@ -360,7 +366,7 @@ class Hypervisor:
     def forget_snapshots(self, uuid: str, packed: bytes) -> None:
         """Removes the metadata of these snapshots, because libvirt migrates no guest with snapshots. Their data stays
         in the images."""
-        libvirt, names = self._libvirt, definition.unpack(packed).snapshots
+        libvirt, names = self.libvirt, definition.unpack(packed).snapshots
         with self._connected() as connection:
             found = connection.lookupByUUIDString(uuid).listAllSnapshots(libvirt.VIR_DOMAIN_SNAPSHOT_LIST_TOPOLOGICAL)
             for each in (each for each in reversed(found) if each.getName() in names):
@@ -370,7 +376,7 @@ class Hypervisor:
     def start(self, uuid: str, *, from_disk: bool) -> None:
         """Starts a defined guest, and leaves a drive empty whose medium is missing. With `from_disk`, libvirt discards
         the saved memory of the guest."""
-        libvirt = self._libvirt
+        libvirt = self.libvirt
         with self._connected() as connection:
             domain = connection.lookupByUUIDString(uuid)
             for path, drive in definition.optional_media(domain.XMLDesc(libvirt.VIR_DOMAIN_XML_INACTIVE)).items():
@@ -401,7 +407,7 @@ class Hypervisor:
     @_to_act
     def migrate(self, uuid: str, target: Host, seconds: float) -> None:
         """Migrates a guest live, and aborts the migration after `seconds`."""
-        libvirt, parameters = self._libvirt, dict[str, object]()
+        libvirt, parameters = self.libvirt, dict[str, object]()
         flags = libvirt.VIR_MIGRATE_LIVE | libvirt.VIR_MIGRATE_PEER2PEER | libvirt.VIR_MIGRATE_PERSIST_DEST
         flags |= libvirt.VIR_MIGRATE_AUTO_CONVERGE | libvirt.VIR_MIGRATE_TUNNELLED * (not self._is_direct)
         flags |= libvirt.VIR_MIGRATE_UNSAFE  # The disks are on datastores, but libvirt may not know these as shared.
@@ -422,7 +428,7 @@ class Hypervisor:
     def snapshot(self, uuid: str, overlays: Mapping[str, str]) -> None:
         """Creates an overlay for each disk, and lets the guest write there. `overlays` maps each target to the path.
         The overlays get the owner and the mode of their images, because libvirt changes no owners on a datastore."""
-        libvirt = self._libvirt
+        libvirt = self.libvirt
         flags = libvirt.VIR_DOMAIN_SNAPSHOT_CREATE_DISK_ONLY | libvirt.VIR_DOMAIN_SNAPSHOT_CREATE_NO_METADATA
         flags |= libvirt.VIR_DOMAIN_SNAPSHOT_CREATE_ATOMIC | libvirt.VIR_DOMAIN_SNAPSHOT_CREATE_REUSE_EXT
         with self._connected() as connection:
@@ -445,7 +451,7 @@ class Hypervisor:
     @_to_act
     def merge(self, uuid: str, target: str, overlay: str) -> None:
         """Copies an overlay into the image below it, lets the guest use that image again, and removes the overlay."""
-        libvirt, deadline = self._libvirt, time.monotonic() + JOB_S
+        libvirt, deadline = self.libvirt, time.monotonic() + JOB_S
         with self._connected() as connection:
             domain = connection.lookupByUUIDString(uuid)
             flags = libvirt.VIR_DOMAIN_BLOCK_COMMIT_ACTIVE | libvirt.VIR_DOMAIN_BLOCK_COMMIT_SHALLOW

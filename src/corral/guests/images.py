@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from corral import ClusterError
 from corral.guests import definition as definitions
-from corral.guests.hook import DIRECTORY, is_below
+from corral.guests.hook import DIRECTORY, SNAPSHOTS, is_below
 from corral.guests.records import Definition, Guest, Sighting
 
 HEADER: Final = struct.Struct(">4s4xQI")  # A qcow2 image begins with its magic, and the place of its backing file.
@@ -244,7 +244,7 @@ def _in_changed_directories(top: str, since: float) -> Iterator[str]:
             has_changed, has_directories = status.st_mtime >= since, status.st_nlink != 2
             if has_changed or has_directories:
                 with os.scandir(directory) as entries:
-                    found = [each for each in islice(entries, left) if each.name != DIRECTORY]
+                    found = [each for each in islice(entries, left) if each.name not in (DIRECTORY, SNAPSHOTS)]
                 left -= len(found)
                 waiting += (each.path for each in found if each.is_dir(follow_symlinks=False))
                 yield from (each.path for each in found if has_changed and each.is_file(follow_symlinks=False))

@@ -314,8 +314,10 @@ async def _run_service(settings: Settings) -> None:
         requests = Requests(service)
         tasks.create_task(service.run(requests.answer))
         await service.joined.wait()
+        tasks.create_task(requests.snapshots.run())
         await asyncio.start_unix_server(partial(_answer_hook, Admission(service)), RUNTIME / "hook")
         await stopped.wait()
+        await requests.snapshots.close()
         if is_shutting_down := await _is_shutting_down():
             await requests.mover.evacuate()
         await service.leave(is_empty=is_shutting_down)

@@ -43,6 +43,10 @@ class Mover:
             raise ClusterError(f"{guest.definition.obstacle}; remove that cause first")
         deadline, errors = service.machine.clock() + seconds, dict[int, str]()
         with self._migrating(guest.uuid):
+            while guest.uuid in service.pausing:  # It would arrive paused or frozen, and stay so.
+                if service.machine.clock() >= deadline:
+                    raise ClusterError("it is still frozen or paused for a snapshot; see `corral health`")
+                await asyncio.sleep(0.1)
             target = await self._reserve(guest.uuid, node, errors)
             await self._prepare(guest, self._origin(guest) if returns else node * (node == guest.returns_to))
             while error := await self._send(guest, target, deadline - service.machine.clock()):

@@ -11,7 +11,7 @@ import msgspec
 
 import corral
 from corral.guests.hypervisor import JOB_S
-from corral.guests.records import NAME, PRIORITY_MAX, VERSION
+from corral.guests.records import NAME, PRIORITY_MAX, VERSION, Schedule
 from corral.guests.requests import Reply, Request
 from corral.guests.status import ACTIVE, NO_SERVICE, GuestStatus, Overview, overview
 
@@ -232,6 +232,27 @@ class Operations:
         reply = await self._ask(await self._host_of(name), request, JOB_S + ANSWER_S)
         self._tell(f"the guest {name} writes to these images again:" if merge else "these images no longer change:")
         return reply.lines
+
+    async def take_snapshot(self, name: str, snapshot: str, keep: dict[str, int] | None) -> list[str]:
+        request = Request("take", name, snapshot=snapshot, keep=keep)
+        return (await self._ask((await self._find(name))[1], request, JOB_S)).lines
+
+    async def restore_snapshot(self, name: str, snapshot: str) -> list[str]:
+        await self._require_new_services()
+        return (await self._ask((await self._find(name))[1], Request("restore", name, snapshot=snapshot), JOB_S)).lines
+
+    async def schedule(self, name: str, schedule: Schedule | None, *, changes: bool) -> list[str]:
+        """Returns a sentence about the schedule of a guest's snapshots. With `changes`, it first sets that."""
+        if schedule is not None:
+            await self._require_new_services()
+        request = Request("schedule", name, force=changes, schedule=schedule)
+        return (await self._ask((await self._find(name))[1], request)).lines
+
+    async def _require_new_services(self) -> None:
+        """Raises ClusterError if a service would refuse a record with a schedule or a restore."""
+        if older := _against_rules(await self._overview(), ()):
+            labels = ", ".join(map(self._label, older))
+            raise corral.ClusterError(f"the service corral-guests on {labels} is too old; upgrade and restart it")
 
     async def drain(self) -> list[str]:
         """Moves one guest from this node, and returns no line if none is left."""

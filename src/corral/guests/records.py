@@ -11,6 +11,8 @@ OFF_PROOFS: Final = ("powered", "manual")  # A fence with one of these proofs ha
 PRIORITY_MAX: Final = 100
 VERSION: Final = 2  # A service of version 1 lacks GUEST_RULES, and drops the newer fields when it rewrites a record.
 TEXT_MAX: Final = 500
+EVERY_MIN: Final = 10  # These two limit the seconds between scheduled snapshots.
+EVERY_MAX: Final = 366 * 86400
 
 
 def needs_watchdog(proofs: Collection[str]) -> bool:
@@ -117,6 +119,20 @@ class Restart(msgspec.Struct, frozen=True):
     cause: str
 
 
+class Schedule(msgspec.Struct, frozen=True):
+    """A running guest gets a snapshot in each period of `every` seconds. `keep` is a rule of snapshots/retention.py."""
+
+    every: Annotated[int, msgspec.Meta(ge=EVERY_MIN, le=EVERY_MAX)]
+    keep: Annotated[dict[str, int], msgspec.Meta(min_length=1)]
+
+
+class Restoring(msgspec.Struct, frozen=True):
+    """The intent to restore a snapshot whose files are on these datastores."""
+
+    id: str
+    datastores: tuple[str, ...]
+
+
 class Guest(msgspec.Struct, frozen=True):
     """The record of a protected guest.
 
@@ -127,7 +143,7 @@ class Guest(msgspec.Struct, frozen=True):
     Guests with the same `apart` avoid each other. If `hosts` is not empty, the guest may run only there. `returns_to`
     is the host that the guest has left for a maintenance. `destination` is the host that its home has chosen for a
     migration. `recorded_at` is the time of day at which its home has last recorded its state, or 0 if that is unknown.
-    It is compared only with the times of files."""
+    It is compared only with the times of files. No host starts the guest while it has `restoring`."""
 
     definition: Definition
     home: int
@@ -145,6 +161,8 @@ class Guest(msgspec.Struct, frozen=True):
     returns_to: int = 0
     destination: int = 0
     recorded_at: float = 0
+    schedule: Schedule | None = None
+    restoring: Restoring | None = None
 
     @property
     def uuid(self) -> str:
@@ -213,6 +231,7 @@ CANNOT_SEND: Final = "send"  # The guests could not migrate away from the host.
 UNREACHED: Final = "unreached"  # The host cannot connect to the libvirt of another one.
 PAUSED: Final = "paused"  # The guests stand still on the host.
 UNCHECKED: Final = "unchecked"  # The host could not finish its checks.
+NO_SNAPSHOT: Final = "snapshot"  # A scheduled snapshot is overdue, or a restore cannot be completed.
 KEPT_EDIT: Final = "edit"  # The host has a change of a definition that the record lacks.
 
 

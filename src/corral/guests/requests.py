@@ -12,8 +12,10 @@ from corral import ClusterError
 from corral.guests import definition as definitions
 from corral.guests import rules
 from corral.guests.migration import Mover
-from corral.guests.records import Copy, Definition, End, Guest, Wanted
+from corral.guests.records import Copy, Definition, End, Guest, Schedule, Wanted
 from corral.guests.service import Service
+from corral.guests.snapshots import retention
+from corral.guests.snapshots.guests import GuestSnapshots
 
 OVERLAY: Final = ".overlay"
 ENDING_S: Final = 15  # A start waits so long for the end of a guest that was told to stop.
@@ -22,7 +24,10 @@ ENDING_S: Final = 15  # A start waits so long for the end of a guest that was to
 class Request(msgspec.Struct, frozen=True):
     """A request about the guest `name`. `check` and `protect` get its definition in `xml`. `node` is the destination of
     a migration, or 0 if the service chooses one. `protect` and `rules` change `priority`, and also `apart` and `hosts`
-    unless they are None."""
+    unless they are None.
+
+    `take` and `restore` get the name of a `snapshot`, and `take` may get a rule in `keep`. With `force`, `schedule`
+    sets the `schedule`."""
 
     verb: Literal[
         "find",
@@ -37,6 +42,9 @@ class Request(msgspec.Struct, frozen=True):
         "rules",
         "snapshot",
         "merge",
+        "take",
+        "restore",
+        "schedule",
     ]
     name: str = ""
     xml: str = ""
@@ -45,6 +53,9 @@ class Request(msgspec.Struct, frozen=True):
     force: bool = False
     apart: str | None = None
     hosts: tuple[int, ...] | None = None
+    snapshot: str = ""
+    keep: dict[str, int] | None = None
+    schedule: Schedule | None = None
 
 
 class Reply(msgspec.Struct, frozen=True):
@@ -73,6 +84,7 @@ class Requests:
         self._hypervisor: Final = service.hypervisor
         self._store: Final = service.store
         self.mover: Final = Mover(service)
+        self.snapshots: Final = GuestSnapshots(service)
 
     async def answer(self, data: bytes) -> bytes:
         try:
@@ -153,6 +165,7 @@ class Requests:
                     lines.append(f"its last known definition is on {self._service.label(me)} now")
                 if guest.definition.snapshots and (is_foreign or guest.definition.lacks_snapshots):
                     lines += await self._service.recorder.leave_snapshots(guest)
+                lines += ["its restore has not ended, so its disks may have different ages"] * bool(guest.restoring)
                 lines += [f"it may still run on {self._service.label(each.node)}" for each in guest.runners_beside(me)]
                 if not await self._store.replace(guest.uuid, guest, None):
                     raise ClusterError("its state has just changed; try again")
@@ -228,6 +241,21 @@ class Requests:
         """Lets a guest stay where it is after the maintenance of its former host."""
         await self._service.change((await self._guest(request.name)).uuid, lambda guest: replace(guest, returns_to=0))
         return Reply()
+
+    async def _take(self, request: Request) -> Reply:
+        return Reply(await self.snapshots.create(await self._guest(request.name), request.snapshot, request.keep))
+
+    async def _restore(self, request: Request) -> Reply:
+        return Reply(await self.snapshots.restore(await self._guest(request.name), request.snapshot))
+
+    async def _schedule(self, request: Request) -> Reply:
+        guest = await self._guest(request.name)
+        if request.force:
+            guest = await self._service.change(guest.uuid, lambda it: replace(it, schedule=request.schedule))
+        if guest.schedule is None:
+            return Reply([f"the guest {guest.name} has no schedule"])
+        every, rule = guest.schedule.every, retention.text_of(guest.schedule.keep)
+        return Reply([f"the guest {guest.name} gets a snapshot every {every} s while it runs, and keeps {rule}"])
 
     async def _disks(self, name: str) -> tuple[str, dict[str, str]]:
         """Returns the UUID of a running guest, and the images that it writes to."""

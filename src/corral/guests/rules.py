@@ -14,12 +14,13 @@ from typing import Final
 from msgspec.structs import replace
 
 from corral import ClusterError
-from corral.guests.definition import digest, image_digests, replaces_disk
-from corral.guests.records import Definition, End, Guest, Host, Runner, Wanted
+from corral.guests.definition import digest, image_digests, in_place_of, replaces_disk
+from corral.guests.records import Definition, End, Guest, Host, Restoring, Runner, Wanted
 
 Label = Callable[[int], str]  # It returns the name of a node.
 
 UNRECORDED: Final = "its host has reported a change of its disks, and could not record it"
+RESTORING: Final = "a snapshot of it is being restored"
 REASONS: Final = {
     End.MIGRATED: "it has left {} in a migration that no other host has completed",
     End.CRASHED: "its QEMU has crashed or was killed on {}",
@@ -42,6 +43,8 @@ def admitted(guest: Guest, runner: Runner, start: Start, given: Definition, labe
     """Decides whether libvirt may start a guest from the definition `given`, and returns its record with the new
     runner. Raises ClusterError with the reason for a refusal."""
     others = guest.runners_beside(runner.node)
+    if guest.restoring:  # SNAP-2
+        raise ClusterError(RESTORING)
     if not guest.may_use(runner.node):
         raise ClusterError(
             f"it may run only on {', '.join(map(label, guest.hosts))}; see `corral guest protect --hosts`"
@@ -166,3 +169,20 @@ def ended(guest: Guest, runner: Runner, end: End, label: Label) -> Guest:
 
 def stopped(guest: Guest) -> Guest:
     return replace(guest, wanted=Wanted.STOPPING if guest.runners else Wanted.OFF, starter=0, end=None, reason="")
+
+
+def restoring(guest: Guest, intent: Restoring) -> Guest:
+    """Returns the record of a stopped guest with the intent to restore it. Raises ClusterError."""
+    if guest.runners or guest.starter or guest.wanted is Wanted.ON:
+        raise ClusterError("it runs, or is about to start; stop it first with `corral guest stop`")
+    if guest.restoring:
+        raise ClusterError(RESTORING)
+    return replace(guest, restoring=intent)
+
+
+def restored(guest: Guest, definition: Definition | None) -> Guest:
+    """Returns the record after a restore, which has changed nothing if `definition` is None. Otherwise the guest loses
+    its home, whose libvirt has the former definition, and perhaps a saved memory that does not fit the disks."""
+    if definition is not None and guest.restoring:
+        guest = replace(guest, definition=in_place_of(definition, guest.definition), home=0, recorded_at=0)
+    return replace(guest, restoring=None)

@@ -21,7 +21,20 @@ from corral.guests.ledger import Ledger
 from corral.guests.local import LocalHost, Machine, Observation
 from corral.guests.peers import Peers
 from corral.guests.recorder import Recorder
-from corral.guests.records import NAME, OFF_PROOFS, TEXT_MAX, VERSION, Domain, End, Guest, Host, Records, Runner, Wanted
+from corral.guests.records import (
+    NAME,
+    OFF_PROOFS,
+    TEXT_MAX,
+    VERSION,
+    Domain,
+    End,
+    Finding,
+    Guest,
+    Host,
+    Records,
+    Runner,
+    Wanted,
+)
 from corral.guests.store import Store
 
 IDLE_S: Final = 30  # The engine takes a step after this time, or after BUSY_S while a start is pending.
@@ -51,7 +64,8 @@ async def _wait(event: asyncio.Event, seconds: float) -> None:
 class Service:
     """Restarts protected guests, together with the services of the other hosts. `starting` has the guests that it is
     starting now, and `incoming` has the time at which libvirt has announced each migration to this host. After a drain,
-    the host takes no guests until the time `drains_until`."""
+    the host takes no guests until the time `drains_until`. The guests in `pausing` are frozen or paused for a
+    snapshot."""
 
     def __init__(
         self, cluster: corral.Cluster, hypervisor: Hypervisor, store: Store, ledger: Ledger, machine: Machine
@@ -78,6 +92,8 @@ class Service:
         self._off: dict[int, int] = {}
         self._fencing: set[int] = set()
         self.starting: set[str] = set()
+        self.pausing: Final[set[str]] = set()
+        self.snapshot_findings: tuple[Finding, ...] = ()
         self.incoming: Final[dict[str, float]] = {}
         self._error = NOT_READ
         self._store_since: float | None = None  # The present call on the datastore began at this time.
@@ -139,7 +155,8 @@ class Service:
             self.machine.uri or f"qemu+ssh://{address}/system", address, next(local.problems(), error),
             is_away=local.state.standby or self.is_leaving or now < self.drains_until,
             records=self.machine.datastore, has_records=not error and self.store.mountpoint is not None,
-            version=VERSION, findings=(*local.findings(), *self.recorder.findings, *self.checker.findings),
+            version=VERSION,
+            findings=(*local.findings(), *self.recorder.findings, *self.checker.findings, *self.snapshot_findings),
         )  # fmt: skip
 
     def _scene(self) -> Scene | None:

@@ -40,10 +40,11 @@ _for_checks: Final = Threads(1)
 
 
 def encode(guest: Guest) -> bytes:
-    """Returns the bytes of a guest's record. A record with placement rules has the format 2, which older services
-    refuse."""
+    """Returns the bytes of a guest's record. A record with a field that an older service would drop has the format 2,
+    which such a service refuses."""
     body = msgspec.json.encode(guest) + b"\n"
-    return b"corral guest %d %08x\n%b" % (2 if guest.apart or guest.hosts else 1, zlib.crc32(body), body)
+    is_new = guest.apart or guest.hosts or guest.schedule or guest.restoring
+    return b"corral guest %d %08x\n%b" % (2 if is_new else 1, zlib.crc32(body), body)
 
 
 def decode(content: bytes, uuid: str) -> Guest | str:

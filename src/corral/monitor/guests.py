@@ -12,6 +12,7 @@ from corral.guests.records import (
     CANNOT_START,
     KEPT_EDIT,
     NAME,
+    NO_SNAPSHOT,
     UNCHECKED,
     UNREACHED,
     VERSION,
@@ -76,6 +77,8 @@ def _findings_of(host: Host, seen: Overview) -> Failed:
         names = [name for name in finding.guests if name in wanted] * host.takes_guests
         if finding.kind == KEPT_EDIT:
             yield CheckCode.GUEST_EDIT_KEPT, host.node, KeptEdit("".join(finding.guests), finding.text)
+        elif finding.kind == NO_SNAPSHOT:
+            yield CheckCode.GUEST_SNAPSHOT_FAILED, host.node, NoSnapshot("".join(finding.guests), finding.text)
         elif finding.kind == UNCHECKED and host.takes_guests:
             yield CheckCode.NOT_CHECKED, host.node, UncheckedGuests("guests", finding.text)
         elif finding.kind == UNREACHED:
@@ -246,3 +249,15 @@ class KeptEdit(HealthFinding, frozen=True):
     def next_step(self, site: Site, node: NodeId) -> NextStep:
         text = "repeat that change on the host of the guest if you need it, and then remove the file"
         return site.step(node, text, f"rm {shell_word(self.path)}")
+
+
+class NoSnapshot(HealthFinding, frozen=True):
+    guest: str
+    reason: str
+
+    def cause(self, site: Site, node: NodeId) -> str:
+        return f"the guest {quoted(self.guest)} on {site.node(node)}: {self.reason}"
+
+    def next_step(self, site: Site, node: NodeId) -> NextStep:
+        command = site.corral(node, "snapshot", "list", "--quick", "--", self.guest)
+        return site.step(node, "remove that cause, and the host tries again; this shows the snapshots", command)

@@ -61,3 +61,7 @@ def test_commands_and_faults(home):
 @pytest.mark.skipif(not (shutil.which("swtpm_setup") and FIRMWARE.exists()), reason="needs swtpm-tools and ovmf")
 def test_a_patch_day(home):
     play("tests.integration.patchday", home)
+
+
+def test_snapshots(home):
+    play("tests.integration.snapshots", home)

@@ -239,6 +239,7 @@ tests:
       - {series: 'corral_health_check{job="corral",instance="a",code="GUEST_CANNOT_MIGRATE",severity="warning"}', values: 0x10 1x70}
       - {series: 'corral_health_check{job="corral",instance="a",code="GUEST_MISPLACED",severity="warning"}', values: 0x10 1x70}
       - {series: 'corral_health_check{job="corral",instance="a",code="GUEST_EDIT_KEPT",severity="warning"}', values: 0x10 1x70}
+      - {series: 'corral_health_check{job="corral",instance="a",code="GUEST_SNAPSHOT_FAILED",severity="warning"}', values: 0x10 1x70}
       - {series: 'corral_health_check{job="corral",instance="a",code="NOTICE_FAILED",severity="warning"}', values: 0x10 1x70}
       - {series: 'corral_health_check{job="corral",instance="a",code="MTU_DIFFERS",severity="warning"}', values: 0x10 1x70}
       - {series: 'corral_health_check{job="corral",instance="a",code="CLOCK_DIFFERS",severity="warning"}', values: 0x10 1x70}
@@ -645,6 +646,14 @@ tests:
           - exp_labels: {severity: ticket, cluster: home, code: GUEST_EDIT_KEPT}
             exp_annotations:
               summary: A change of a protected guest of cluster home is not in use
+              description: *health
+      - {eval_time: 11m, alertname: CorralGuestSnapshotFailed}
+      - eval_time: 75m
+        alertname: CorralGuestSnapshotFailed
+        exp_alerts:
+          - exp_labels: {severity: ticket, cluster: home, code: GUEST_SNAPSHOT_FAILED}
+            exp_annotations:
+              summary: A snapshot of a protected guest of cluster home is overdue or cannot be restored
               description: *health
       - {eval_time: 11m, alertname: CorralNoticeFailed}
       - eval_time: 75m

@@ -87,8 +87,9 @@ def exclusive_bytes(path: str | os.PathLike[str]) -> int:
     try:
         with open(path, "rb", buffering=0) as file:
             while True:
-                counted, offset = unpack(EXCLUSIVE.call(file.fileno(), EXCLUSIVE.pack(offset)), tuple[int, int])
-                total += counted
+                reply = bytes(EXCLUSIVE.call(file.fileno(), EXCLUSIVE.pack(offset)))
+                counted, offset = unpack(reply, tuple[int, int])
+                total += int(counted)
                 if not offset:
                     return total
     except OSError as error:

@@ -81,7 +81,7 @@ class Exclusion:
 
     def take(self, grant: Grant | None, first: int, end: int) -> BlockRange | None:
         """Takes the start of the blocks [first, end), which `entry` then has. Returns a range for which the caller must
-        wait first, without a glock. The entry stays meanwhile, so that later requests cannot keep the caller waiting."""
+        wait first, without a glock. The entry stays meanwhile, so that later requests cannot keep it waiting."""
         entry = self.entry
         if grant is None or grant is not self._grant or entry.first != first or entry.end > end:
             self.leave()

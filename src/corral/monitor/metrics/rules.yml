@@ -498,6 +498,14 @@ groups:
           summary: A change of a protected guest of cluster {{ $labels.cluster }} is not in use
           description: "`corral health` on any member has the cause and the next step."
 
+      - alert: CorralGuestSnapshotFailed
+        expr: cluster:corral_health_check:max{code="GUEST_SNAPSHOT_FAILED"} > 0
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: A snapshot of a protected guest of cluster {{ $labels.cluster }} is overdue or cannot be restored
+          description: "`corral health` on any member has the cause and the next step."
+
       - alert: CorralNoticeFailed
         expr: cluster:corral_health_check:max{code="NOTICE_FAILED"} > 0
         for: 10m

@@ -87,7 +87,9 @@ CHANGES = {
     "cut and grow": lambda it: (it.m.truncate("image", MIB + 100), it.m.truncate("image", 3 * MIB)),
     "cut to little": lambda it: it.m.truncate("image", 100),
     "new content": lambda it: (it.m.truncate("image", 0), it.m.write("image", b"B" * MIB)),
-    "another family": lambda it: (it.m.truncate("image", 0), it.m.write("x", b"B" * MIB), clone_whole(it.m, "x", "image")),
+    "another family": lambda it: (
+        it.m.truncate("image", 0), it.m.write("x", b"B" * MIB), clone_whole(it.m, "x", "image")
+    ),
     "hand-over": lambda it: (it.m.run(it.write(4, b"B" * BLOCK)), hand_over(it)),
     "a change of the target": lambda it: it.m.truncate("clone", 0),
 }  # fmt: skip

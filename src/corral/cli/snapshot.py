@@ -1,0 +1,269 @@
+"""The command `corral snapshot` makes, lists, restores and deletes the snapshots of guests and directories."""
+
+import asyncio
+import os
+import signal
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any, Final
+
+import click
+
+import corral
+from corral.base.errors import ClusterError
+from corral.cli.commands import Commands
+from corral.cli.guest import run_operation
+from corral.cli.options import Time, yes_option
+from corral.cli.output import confirm_unless, json_option, print_json, print_result, print_table, tell
+from corral.cli.target import acts_through_member_here
+from corral.guests.records import EVERY_MAX, EVERY_MIN, Schedule
+from corral.guests.snapshots import directories, restoring, retention
+from corral.guests.snapshots.manifest import Manifest, check_name
+from corral.guests.snapshots.subject import GUEST, Subject, keys_on, read_manifest
+
+KEEP: Final = "Delete the automatic snapshots that this rule does not keep, such as hourly=24,daily=7 or last=10."
+
+subject_argument = click.argument("subject")
+
+
+@click.group(cls=Commands)
+def snapshot() -> None:
+    """Make, restore and delete snapshots, which never need a merge.
+
+    SUBJECT is the name of a protected guest, or the path of a directory of images on a datastore. A path has a
+    slash."""
+
+
+def _read_rule(_context: click.Context, _option: click.Parameter, text: str | None) -> dict[str, int] | None:
+    try:
+        return None if text is None else retention.parse(text)
+    except ClusterError as error:
+        raise click.BadParameter(str(error)) from None
+
+
+def _mounts(socket: str) -> dict[str, str]:
+    """Returns the mount point of each datastore that works on this host, and names the others."""
+
+    async def ask() -> Sequence[corral.Mount]:
+        async with corral.connect(socket) as cluster:
+            return await cluster.mounts()
+
+    if os.geteuid() != 0:
+        raise ClusterError("only root has access to snapshots; use sudo")
+    mounts = asyncio.run(ask())
+    tell(
+        *(
+            f"the datastore {it.filesystem} is left out: its mount is {it.state}"
+            for it in mounts
+            if it.state != "working"
+        )
+    )
+    return {each.filesystem: each.path for each in mounts if each.state == "working"}
+
+
+def _newest(paths: Sequence[Path]) -> Manifest | None:
+    for path in reversed(paths):
+        with suppress(ClusterError, FileNotFoundError):
+            return read_manifest(path)
+    return None
+
+
+def _subject(name: str, mounts: dict[str, str]) -> Subject:
+    """Finds a guest by its snapshots, so that it need not be protected any more."""
+    if "/" in name:
+        return directories.subject_of(name, mounts)
+    found = []
+    for key in (each for each in sorted(keys_on(mounts)) if each.startswith(GUEST)):
+        subject = Subject(key, mounts)
+        if key == GUEST + name:
+            return subject
+        if (newest := _newest([*subject.manifests().values()])) and newest.subject == name:
+            found.append(subject)
+    if not found:
+        raise ClusterError("no snapshot belongs to a guest of this name; `corral snapshot list` shows all subjects")
+    if found[1:]:
+        uuids = ", ".join(each.key.removeprefix(GUEST) for each in found)
+        raise ClusterError(f"several guests have had this name; use one of their UUIDs: {uuids}")
+    return found[0]
+
+
+@contextmanager
+def _opened(socket: str, name: str) -> Iterator[Subject]:
+    """SIGTERM and SIGHUP end the command as an error does, so that --after still runs."""
+    mounts = _mounts(socket)
+    for number in (signal.SIGTERM, signal.SIGHUP):
+        signal.signal(number, signal.default_int_handler)
+    try:
+        subject = _subject(name, mounts)
+        try:
+            yield subject
+        finally:
+            subject.unlock()
+    except ClusterError as error:
+        raise ClusterError(f"{name}: {error}") from None
+
+
+def _change(socket: str, name: str, as_json: bool, change: Callable[[Subject], list[str]]) -> None:
+    with _opened(socket, name) as subject:
+        lines = change(subject)
+    print_result(as_json, {"result": "\n".join(lines)}, *lines)
+
+
+@snapshot.command()
+@subject_argument
+@click.argument("name", default="")
+@click.option("--keep", "rule", metavar="RULE", callback=_read_rule, help=f"Make an automatic snapshot. {KEEP}")
+@click.option("--before", default="", metavar="COMMAND", help="For a directory, run this before the short last step.")
+@click.option("--after", default="", metavar="COMMAND", help="Run this after that step, also if something has failed.")
+@json_option
+@acts_through_member_here
+def create(
+    socket: str, subject: str, name: str, *, rule: dict[str, int] | None, before: str, after: str, as_json: bool
+) -> None:
+    """Make a snapshot. Its NAME is the time, unless you give one.
+
+    A running guest is frozen by its agent, if it has one, and pauses for a moment. For a directory, run the command on
+    the host that writes its images."""
+    check_name(name)
+    if "/" in subject:
+        _change(socket, subject, as_json, lambda it: directories.create(it, name, rule, before, after))
+    elif before or after:
+        raise click.UsageError("--before and --after are for a directory; the agent of a guest has hooks of its own")
+    else:
+        run_operation(socket, as_json, lambda operations: operations.take_snapshot(subject, name, rule))
+
+
+@snapshot.command()
+@subject_argument
+@click.argument("name")
+@json_option
+@acts_through_member_here
+def restore(socket: str, subject: str, name: str, as_json: bool) -> None:
+    """Give a stopped guest, or the files of a directory, the content of a snapshot.
+
+    It first makes a snapshot of the present state, so you can take it back."""
+    from corral.monitor.explain.openers import find_openers
+
+    def require_unused(paths: Sequence[Path]) -> None:
+        for path in paths:
+            openers, not_known = asyncio.run(find_openers(socket, str(path)))
+            if openers:
+                raise ClusterError(f"{openers[0].program} on node {openers[0].node} has {path} open; end it first")
+            if not_known:
+                raise ClusterError(f"a program may have {path} open: {not_known[0]}")
+
+    if "/" in subject:
+        _change(socket, subject, as_json, lambda it: directories.restore(it, name, require_unused))
+    else:
+        run_operation(socket, as_json, lambda operations: operations.restore_snapshot(subject, name))
+
+
+@snapshot.command()
+@subject_argument
+@click.argument("name")
+@yes_option
+@json_option
+@acts_through_member_here
+def delete(socket: str, subject: str, name: str, *, yes: bool, as_json: bool) -> None:
+    """Delete a snapshot. The guest goes on meanwhile, and all other snapshots stay as they are."""
+
+    def change(found: Subject) -> list[str]:
+        if name not in found.manifests():
+            found.find(name)
+        confirm_unless(yes, f"Delete the snapshot {name} of {subject}?")
+        found.lock()
+        found.delete(name)
+        return [f"the snapshot {name} is deleted"]
+
+    _change(socket, subject, as_json, change)
+
+
+@snapshot.command()
+@click.argument("guest")
+@click.option(
+    "--every", type=Time(click.IntRange(EVERY_MIN, EVERY_MAX)), help="The time between snapshots, such as 1h."
+)
+@click.option("--keep", "rule", metavar="RULE", callback=_read_rule, help=KEEP)
+@click.option("--off", is_flag=True, help="End the schedule. The snapshots stay.")
+@json_option
+@acts_through_member_here
+def schedule(
+    socket: str, guest: str, *, every: int | None, rule: dict[str, int] | None, off: bool, as_json: bool
+) -> None:
+    """Make snapshots of a protected guest regularly, on whichever host it runs. Without options, show its schedule."""
+    if (every is None) != (rule is None) or (off and every):
+        raise click.UsageError("give both --every and --keep, or only --off")
+    wanted = Schedule(every, rule) if every and rule else None
+    run_operation(socket, as_json, lambda it: it.schedule(guest, wanted, changes=off or wanted is not None))
+
+
+@snapshot.command("list")
+@click.argument("subject", required=False)
+@click.option("--quick", is_flag=True, help="Do not count the space of each snapshot, which reads all its extents.")
+@json_option
+@acts_through_member_here
+def list_snapshots(socket: str, subject: str | None, *, quick: bool, as_json: bool) -> None:
+    """Show the snapshots of a subject, with the space that only each of them holds, and the places of their files.
+    Without SUBJECT, show all subjects that have snapshots."""
+    if subject is None:
+        _list_subjects(_mounts(socket), as_json)
+        return
+    with _opened(socket, subject) as found:
+        snapshots, damaged = found.listing()
+        described = [_described(found, each, counts=not quick) for each in snapshots]
+        is_interrupted = restoring.pending(found) is not None
+    if as_json:
+        print_json({"snapshots": described, "damaged": damaged, "is_being_restored": is_interrupted})
+        return
+    rows = [*map(_row, described)]
+    print_table("", ("snapshot", "time", "consistency", "made", "own space", "files in"), rows)
+    tell(*(f"the manifest of the snapshot {name} cannot be used: {error}" for name, error in damaged.items()))
+    tell(*(f"the snapshot {each['name']}: {each['problem']}" for each in described if each["problem"]))
+    tell(*["a restore is under way, or was interrupted"] * is_interrupted)
+
+
+def _row(described: dict[str, Any]) -> tuple[str, ...]:
+    space = "?" if described["exclusive_bytes"] is None else f"{described['exclusive_bytes'] >> 20:,} MiB"
+    made, places = "automatic" if described["is_automatic"] else "by hand", " ".join(described["directories"])
+    return described["name"], _local(described["time"]), described["consistency"], made, space, places
+
+
+def _local(seconds: float) -> str:
+    return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(seconds))
+
+
+def _described(subject: Subject, manifest: Manifest, *, counts: bool) -> dict[str, Any]:
+    files, parts, exclusive, problem = {}, [], None, ""
+    try:
+        files = {str(subject.original(item.path)): str(subject.path_of(manifest, item)) for item in manifest.items}
+        parts = sorted({str(subject.part(manifest.id, manifest.datastore, it.datastore)) for it in manifest.items})
+        exclusive = sum(map(corral.exclusive_bytes, files.values())) if counts else None
+    except ClusterError as error:
+        problem = str(error)
+    return {
+        "name": manifest.name, "id": manifest.id, "uuid": manifest.uuid, "time": manifest.time,
+        "consistency": manifest.consistency, "is_automatic": manifest.is_automatic, "exclusive_bytes": exclusive,
+        "directories": parts, "files": files, "problem": problem,
+    }  # fmt: skip
+
+
+def _list_subjects(mounts: dict[str, str], as_json: bool) -> None:
+    found: list[dict[str, Any]] = []
+    for key in keys_on(mounts):
+        # The same directory on two datastores has one key, but is two subjects.
+        for each in [mounts] if key.startswith(GUEST) else [dict([pair]) for pair in mounts.items()]:
+            subject = Subject(key, each)
+            if paths := [*subject.manifests().values()]:
+                newest = _newest(paths)
+                name = key.removeprefix(GUEST) if newest is None else newest.subject
+                if newest is not None and not key.startswith(GUEST):
+                    name = os.path.join(each[newest.datastore], name)
+                found.append({"subject": name, "snapshots": len(paths), "newest": newest and newest.time})
+    found.sort(key=lambda each: str(each["subject"]))
+    if as_json:
+        print_json({"subjects": found})
+    else:
+        rows = [(it["subject"], it["snapshots"], _local(it["newest"]) if it["newest"] else "?") for it in found]
+        print_table("", ("subject", "snapshots", "newest"), rows)

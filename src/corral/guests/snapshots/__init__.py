@@ -1,0 +1,15 @@
+"""Snapshots of protected guests and of directories, made of clones (docs/internals/design/snapshots.md).
+
+A *subject* is the guest or the directory of which snapshots are made. SNAP-1 to SNAP-4 are invariants
+(docs/internals/invariants.md). These are the modules:
+
+    pure          manifest     the description of a snapshot
+                  retention    the choice of the snapshots that a rule keeps
+    the files     subject      the snapshots of one subject on the datastores, and their lock
+                  draft        a snapshot while it is being made
+                  restoring    the replacement of files by those of a snapshot
+    directories   directories  makes and restores the snapshots of a directory
+    guests        guestfiles   the files of a guest, and their places after a restore
+                  pause        freezes and pauses a guest, and always undoes that
+                  guests       makes, restores and schedules the snapshots of guests, in the service of their host
+"""

@@ -1,0 +1,113 @@
+"""Makes and restores the snapshots of a directory. All functions block, and raise ClusterError and OSError."""
+
+import hashlib
+import os
+import subprocess
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import closing
+from pathlib import Path
+from typing import Final
+
+from corral import ClusterError
+from corral.guests import hook
+from corral.guests.snapshots import restoring, retention
+from corral.guests.snapshots.draft import FILES_MAX, Draft, Source
+from corral.guests.snapshots.subject import Subject
+
+COMMAND_S: Final = 300
+CATCH_UP_S: Final = 1
+INTERRUPTED: Final = "a restore of it was interrupted; repeat `corral snapshot restore`"
+
+
+def subject_of(path: str, mounts: Mapping[str, str]) -> Subject:
+    """Returns the subject of a directory on one of these datastores. The directory need not exist."""
+    base = Path(os.path.realpath(path))
+    found = [(mountpoint, name) for name, mountpoint in mounts.items() if base.is_relative_to(mountpoint)]
+    if not found:
+        raise ClusterError(f"{path} is on no datastore that works on this host; see `corral datastore list`")
+    mountpoint, datastore = max(found)
+    if (relative := base.relative_to(mountpoint)).parts[:1] in ((), (hook.SNAPSHOTS,), (hook.DIRECTORY,)):
+        raise ClusterError(f"{path} is a whole datastore, or belongs to corral; name a directory of images")
+    key = f"directory-{hashlib.sha256(os.fsencode(relative)).hexdigest()[:32]}"
+    return Subject(key, {datastore: mountpoint}, base)
+
+
+def _sources(subject: Subject) -> list[Source]:
+    """Returns the regular files in the directory and below it."""
+    (datastore,), found, waiting = subject.mounts, [], [subject.original()]
+    while waiting:
+        with os.scandir(waiting.pop()) as entries:
+            for entry in entries:
+                if entry.is_dir(follow_symlinks=False):
+                    waiting.append(Path(entry.path))
+                elif entry.is_file(follow_symlinks=False) and not entry.name.startswith(restoring.HIDDEN):
+                    found.append(Source(os.path.relpath(entry.path, subject.original()), datastore))
+                if len(found) > FILES_MAX:
+                    raise ClusterError(f"it has more than {FILES_MAX} files; name the directory of one guest")
+    if odd := [each.path for each in found if not str(subject.original(each.path)).isprintable()]:
+        raise ClusterError(f"the path of {odd[0]!r} is no printable UTF-8; rename it")
+    return sorted(found)
+
+
+def _run(option: str, command: str) -> None:
+    try:
+        status = subprocess.run(command, shell=True, stdout=2, timeout=COMMAND_S, check=False).returncode
+    except subprocess.TimeoutExpired:
+        raise ClusterError(f"the command of {option} has not ended in {COMMAND_S} s") from None
+    if status:
+        raise ClusterError(f"the command of {option} has failed with the status {status}")
+
+
+def _take(subject: Subject, name: str, rule: retention.Rule | None, before: str = "", after: str = "") -> list[str]:
+    with closing(Draft(subject, sources := _sources(subject), name, rule)) as draft:
+        draft.prepare(sources)
+        try:
+            if before:
+                _run("--before", before)
+                draft.prepare(_sources(subject), CATCH_UP_S)
+            draft.finish(_sources(subject))
+        finally:
+            if after:
+                _run("--after", after)
+        (mountpoint,) = subject.mounts.values()
+        return draft.commit(str(subject.original().relative_to(mountpoint)), "commands" if before else "each file")
+
+
+def create(subject: Subject, name: str, rule: retention.Rule | None, before: str, after: str) -> list[str]:
+    """Makes a snapshot. The shell commands `before` and `after` run around its last step, and `after` also follows a
+    failure of that step or of `before`. There is no snapshot if either fails."""
+    if not subject.original().is_dir():
+        raise ClusterError("it is no directory")
+    subject.lock(subject.mounts)
+    if restoring.pending(subject):
+        raise ClusterError(INTERRUPTED)
+    return _take(subject, name, rule, before, after)
+
+
+def restore(subject: Subject, name: str, require_unused: Callable[[Sequence[Path]], None]) -> list[str]:
+    """Gives the files of a snapshot their content again. `require_unused` raises ClusterError if a program has one of
+    these files open."""
+
+    def check(paths: Sequence[str]) -> None:
+        require_unused([subject.original(path) for path in paths if subject.original(path).is_file()])
+
+    subject.lock(subject.mounts)
+    manifest, lines = subject.find(name), []
+    if interrupted := restoring.pending(subject):
+        check(interrupted[1].paths)
+        if restoring.complete(subject):
+            lines.append(f"the interrupted restore of {interrupted[1].snapshot} is completed")
+            restoring.forget(subject)
+    check(paths := [item.path for item in manifest.items])
+    if not subject.original().is_dir():
+        raise ClusterError("it is no directory any more; make it again, with its owner and its permissions")
+    restore_id, present = restoring.new_id(), [each.path for each in _sources(subject)]
+    if present:
+        lines += _take(subject, restoring.safety_name(restore_id), None)
+    try:
+        restoring.stage(subject, manifest, dict(zip(paths, paths, strict=True)), restore_id, check=lambda: check(paths))
+    finally:
+        restoring.complete(subject)
+    restoring.forget(subject)
+    newer = [f"{subject.original(path)} is newer than the snapshot, and stays" for path in present if path not in paths]
+    return [*lines, f"the snapshot {manifest.name} is restored", *newer]

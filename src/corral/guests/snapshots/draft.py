@@ -1,0 +1,143 @@
+"""A snapshot while it is being made. All methods block, and raise ClusterError and OSError."""
+
+import math
+import os
+import stat
+import time
+import uuid
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path, PurePath
+from typing import Final, NamedTuple, final
+
+from corral import Clone, ClusterError
+from corral.guests.records import Definition
+from corral.guests.snapshots import retention
+from corral.guests.snapshots.manifest import Consistency, Item, Manifest, Owner, check_name, encode
+from corral.guests.snapshots.subject import IMMUTABLE, Subject, opened, set_flags, sync, write_durably
+
+FILES_MAX: Final = 256  # Each file needs two descriptors until the snapshot is complete.
+FREE_MIN: Final = 0.1  # No automatic snapshot is made on a datastore of which less is free.
+XATTRS: Final = ("user.", "system.posix_acl_", "security.selinux")  # A snapshot keeps these extended attributes.
+
+
+class Source(NamedTuple):
+    """A file that belongs into a snapshot. The fields are those of `Item`."""
+
+    path: str
+    datastore: str
+    is_written: bool = True
+    backing: str = ""
+    named: str = ""
+
+
+def _owner_of(path: Path, status: os.stat_result) -> Owner:
+    xattrs = {}
+    with suppress(OSError):  # A filesystem of an earlier version has none.
+        xattrs = {name: os.getxattr(path, name) for name in os.listxattr(path) if name.startswith(XATTRS)}
+    return Owner(status.st_uid, status.st_gid, stat.S_IMODE(status.st_mode), xattrs)
+
+
+@final
+class Draft:
+    """Call `prepare`, `finish`, `commit` and always `close`. The subject is locked on the datastores of `sources`. An
+    empty `name` stands for the time. With a `rule`, the snapshot is automatic."""
+
+    def __init__(self, subject: Subject, sources: Sequence[Source], name: str, rule: retention.Rule | None) -> None:
+        check_name(name)
+        if not sources:
+            raise ClusterError("it has no file for a snapshot")
+        if name and any(name in (each.name, each.id) for each in subject.listing().snapshots):
+            raise ClusterError(f"it has a snapshot {name!r} already; delete that one, or choose another name")
+        for datastore in sorted({each.datastore for each in sources}) if rule else ():
+            if (space := os.statvfs(subject.mounts[datastore])).f_bavail < FREE_MIN * space.f_blocks:
+                raise ClusterError(
+                    f"the snapshot is skipped, because less than {FREE_MIN:.0%} of the datastore {datastore} is free; "
+                    "delete snapshots or files, or let the datastore grow"
+                )
+        self._subject: Final = subject
+        self._name: Final = name
+        self._rule: Final = rule
+        self._uuid: Final = str(uuid.uuid4())
+        self._id: Final = f"{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}-{self._uuid[:8]}"
+        self._main: Final = sources[0].datastore
+        self._clones: Final[dict[Source, Clone]] = {}
+        self._finished: Final[dict[Source, os.stat_result]] = {}
+        self._time = 0.0
+
+    def _target(self, source: Source) -> Path:
+        return self._subject.part(self._id, self._main, source.datastore) / source.path
+
+    def _follow(self, sources: Sequence[Source]) -> None:
+        """Opens a clone for each of these files, and closes all others. A program may have replaced a file."""
+        if len(sources) > FILES_MAX:
+            raise ClusterError(f"it has {len(sources)} files, and a snapshot can have {FILES_MAX}")
+        if not {each.datastore for each in sources}.issubset(self._subject.locked):
+            raise ClusterError("its files have just changed; try again")
+        for source, clone in list(self._clones.items()):
+            if source not in sources or not os.path.samestat(clone.source_status(), self._original(source).stat()):
+                self._clones.pop(source).close()
+                self._finished.pop(source, None)
+        for source in (each for each in sources if each not in self._clones):
+            (target := self._target(source)).parent.mkdir(0o700, parents=True, exist_ok=True)
+            self._clones[source] = Clone(self._original(source), target)
+
+    def _original(self, source: Source) -> Path:
+        return self._subject.original(source.path)
+
+    def prepare(self, sources: Sequence[Source], seconds: float = math.inf) -> None:
+        """Does most of the work while the subject goes on. It finishes the files that the subject only reads."""
+        self._follow(sources)
+        for source in (each for each in sources if not each.is_written):
+            self._finish(source)
+        clones = [self._clones[each] for each in sources if each.is_written]
+        waiting, deadline = set(clones), time.monotonic() + seconds
+        while waiting and time.monotonic() < deadline:
+            waiting -= {each for each in clones if each.prepare()}  # The ready ones must keep up too.
+
+    def finish(self, sources: Sequence[Source]) -> None:
+        """Takes the content of the files. The subject stands still meanwhile."""
+        self._time = time.time()
+        self._follow(sources)
+        for source in sources:
+            self._finish(source)
+
+    def _finish(self, source: Source) -> None:
+        if source not in self._finished:
+            status = self._clones[source].source_status()
+            self._clones[source].finish()
+            self._finished[source] = status
+
+    def commit(self, subject: str, consistency: Consistency, definition: Definition | None = None) -> list[str]:
+        """Makes the snapshot durable, applies the rule, and returns sentences about both."""
+        items = tuple(map(self._keep, self._clones))
+        parents = {str(each) for item in items for each in PurePath(item.path).parents[:-1]}
+        directories = {each: _owner_of(path := self._subject.original(each), path.stat()) for each in sorted(parents)}
+        name = self._name or time.strftime("%Y-%m-%dT%H:%M:%S", time.localtime(self._time))
+        if any(each.name == name for each in self._subject.listing().snapshots):
+            name = self._id
+        manifest = Manifest(
+            self._id, self._uuid, name, subject, self._main, self._time, consistency, bool(self._rule), items,
+            directories, definition,
+        )  # fmt: skip
+        write_durably(self._subject.place(self._main) / f"{self._id}.manifest", encode(manifest))  # SNAP-1
+        expired = self._subject.prune(self._rule, manifest) if self._rule else []
+        return [f"the snapshot {name} is made", *(f"the snapshot {each.name} is deleted" for each in expired)]
+
+    def _keep(self, source: Source) -> Item:
+        size, status = self._clones[source].keep(), self._finished[source]
+        self._clones[source].close()
+        with opened(target := self._target(source)) as descriptor:
+            os.fchmod(descriptor, 0o400)
+            set_flags(descriptor, IMMUTABLE)
+        sync(target)
+        owner = _owner_of(self._original(source), status)
+        return Item(source.path, source.datastore, owner, size, status.st_mtime_ns, *source[2:])
+
+    def close(self) -> None:
+        """Removes the files, unless the snapshot exists. After an error the next command removes them."""
+        for clone in self._clones.values():
+            with suppress(OSError):
+                clone.close()
+        with suppress(OSError, ClusterError):
+            self._subject.sweep()

@@ -1,0 +1,179 @@
+"""The files of a guest for a snapshot, and their places after a restore. These functions block.
+
+The path of an item has the name of its datastore and the path within that. So it is the same on all hosts, whatever
+links and bind mounts lead to the file.
+
+SNAP-3  A restore replaces no file that the guest only reads, or that another protected guest uses.
+"""
+
+import fcntl
+import json
+import os
+import struct
+import subprocess
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from contextlib import suppress
+from pathlib import Path, PurePath
+from typing import Final, final
+from xml.etree.ElementTree import fromstring, tostring
+
+from msgspec.structs import replace
+
+from corral import ClusterError
+from corral.guests import definition as definitions
+from corral.guests import hook, images
+from corral.guests.definition import TPM, TPM_STATE
+from corral.guests.records import Definition
+from corral.guests.snapshots.draft import Source
+from corral.guests.snapshots.manifest import Item, Manifest
+from corral.guests.snapshots.subject import Subject
+
+FEATURES: Final = struct.Struct(">4sI64xQ")  # A qcow2 image has its magic, its version and its incompatible features.
+DATA_FILE: Final = 4
+LINKS_MAX: Final = 40
+FLOCK: Final = struct.Struct("hhqqi4x")
+
+
+def _behind_links(path: str) -> str:
+    """Follows the links in the last part of a path. Those in its directories may differ between the hosts."""
+    for _ in range(LINKS_MAX):
+        if not os.path.islink(path):
+            break
+        path = os.path.join(os.path.dirname(path), os.readlink(path))
+    return path
+
+
+def _has_data_file(path: str) -> bool:
+    with open(path, "rb", buffering=0) as image:
+        magic, version, features = FEATURES.unpack(image.read(FEATURES.size).ljust(FEATURES.size, b"\0"))
+    return magic == b"QFI\xfb" and version > 2 and bool(features & DATA_FILE)
+
+
+def _files(definition: Definition) -> Iterator[tuple[str, bool, bool]]:
+    """Yields the path of each file that a start needs, except backing files and media. With it come whether the guest
+    writes it, and whether it is a qcow2 image."""
+    for file in definitions.files(definition.xml):
+        if file.role == TPM:
+            state = Path(TPM_STATE, definition.uuid) if file.path == TPM_STATE else Path(file.path)
+            paths = (each for each in (state, *sorted(state.rglob("*"))) if each.is_file() and each.name != ".lock")
+            yield from ((str(each), True, False) for each in paths)
+        elif file.role == "NVRAM":
+            yield from [(file.path, True, False)] * os.path.isfile(file.path)
+        elif not file.is_medium and file.role != "shared directory":
+            yield file.path, file.path in definition.disks.values(), file.is_qcow2
+
+
+@final
+class GuestFiles:
+    """`datastores` maps each mount point, also that of a bind mount, to its datastore. The methods raise ClusterError
+    and OSError."""
+
+    def __init__(self, subject: Subject, datastores: Mapping[str, str]) -> None:
+        self._subject: Final = subject
+        self._roots: Final = {
+            place: datastores[place] + root for place, (_, root) in hook.mount_table().items() if place in datastores
+        }
+
+    def _item_path(self, path: str) -> str:
+        """Returns the path of an item for a file, or "" if that is on no datastore."""
+        return self._below_mount(os.path.realpath(path))
+
+    def _below_mount(self, real: str) -> str:
+        place = max((each for each in self._roots if hook.is_below(real, each)), default="")
+        return place and os.path.normpath(self._roots[place] + real.removeprefix(place))
+
+    def sources(self, definition: Definition, *, skips_missing: bool = False) -> list[Source]:
+        """Returns the files for a snapshot, beginning with the first disk."""
+        for target in definition.disks:
+            if (kind := definitions.format_of(definition.xml, target)) not in ("raw", "qcow2", ""):
+                raise ClusterError(f"its disk {target} has the format {kind}; only raw and qcow2 can have snapshots")
+        found: dict[str, Source] = {}
+        for path, is_written, is_qcow2 in _files(definition):
+            for _ in range(images.CHAIN_MAX):
+                if not path or (skips_missing and not os.path.exists(path)):
+                    break
+                if not (key := self._item_path(path)):
+                    raise ClusterError(f"{path} is not on a datastore that is mounted here")
+                if is_qcow2 and _has_data_file(path):
+                    raise ClusterError(f"{path} keeps its data in another file, which a snapshot would lack")
+                below = images.backing_file(path) if is_qcow2 else ""
+                is_written = is_written or (key in found and found[key].is_written)
+                backing = below and self._item_path(below)
+                found[key] = Source(key, key.partition("/")[0], is_written, backing, _behind_links(path))
+                path, is_written = below, False
+        return list(found.values())
+
+    def _used_by(self, others: Iterable[Definition]) -> set[str]:
+        """Returns the files of other guests. It accesses only their directories, so it takes no lock from a host."""
+        paths = {path for each in others for path in (*each.backing, *(it.path for it in definitions.files(each.xml)))}
+        real = {each: os.path.realpath(each) for each in set(map(os.path.dirname, paths))}
+        return {self._below_mount(os.path.join(real[directory], name)) for directory, name in map(os.path.split, paths)}
+
+    def new_places(
+        self, manifest: Manifest, present: Collection[Source], others: Iterable[Definition], mark: str
+    ) -> dict[str, str]:
+        """Maps the path of each item that must be restored to its new path. The guest has the files `present` now. A
+        file that must not be replaced gets a neighbour with `mark` in its name (SNAP-3)."""
+        assert manifest.definition is not None
+        items, places = {item.path: item for item in manifest.items}, dict[str, str]()
+        needed = {each: self._item_path(each) for each in manifest.definition.disks.values()}
+        for name, key in (needed | {each.backing: each.backing for each in items.values() if each.backing}).items():
+            if key not in items:
+                raise ClusterError(f"the snapshot lacks {name}, or a link to that file has changed")
+        replaceable = {each.path for each in present if each.is_written} - self._used_by(others)
+
+        def is_unchanged(item: Item) -> bool:
+            with suppress(FileNotFoundError):
+                status = self._subject.original(item.path).stat()
+                is_same = (status.st_size, status.st_mtime_ns) == (item.size, item.mtime_ns)
+                return is_same and not item.is_written and (not item.backing or is_unchanged(items[item.backing]))
+            return False
+
+        for item in (each for each in items.values() if not is_unchanged(each)):
+            path, exists = PurePath(item.path), os.path.lexists(self._subject.original(item.path))
+            is_free = (item.is_written and item.path in replaceable) or not exists
+            places[item.path] = str(path if is_free else path.with_name(f"{path.stem[:50]}.{mark}{path.suffix}"))
+        return places
+
+    def require_unlocked(self, paths: Iterable[str]) -> None:
+        """Raises ClusterError if a QEMU on any host has one of these images open."""
+        for path in map(self._subject.original, paths):
+            with suppress(FileNotFoundError), path.open("rb") as image:
+                holder = fcntl.fcntl(image, fcntl.F_OFD_GETLK, FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0))
+                if FLOCK.unpack(holder)[0] != fcntl.F_UNLCK:
+                    raise ClusterError(f"a program uses {path}; `corral gfs openers` names it")
+
+    def restored(self, manifest: Manifest, moved: Mapping[str, str]) -> Definition:
+        """Returns the definition of a snapshot, with the result of `new_names`. It has no checkpoints, because their
+        bitmaps do not describe the difference to the last backup any more."""
+        old = manifest.definition
+        assert old is not None
+        root = fromstring(old.xml)
+        for source in root.iterfind(".//source[@file]"):
+            source.set("file", moved.get(self._item_path(source.attrib["file"]), source.attrib["file"]))
+        for element in root.iterfind("os/*"):
+            if (text := (element.text or "").strip()).startswith("/"):
+                element.text = moved.get(self._item_path(text), element.text)
+        new = definitions.parse(tostring(root, "unicode") if moved else old.xml)
+        snapshots = b"" if moved else definitions.pack(replace(definitions.unpack(old.snapshots), checkpoints={}))
+        return replace(new, snapshots=snapshots, lacks_snapshots=bool(snapshots), backups=old.backups)
+
+
+def new_names(manifest: Manifest, places: Mapping[str, str]) -> dict[str, str]:
+    """Returns for each item with another place the path by which the guest opens it there."""
+    moved = (item for item in manifest.items if places.get(item.path, item.path) != item.path)
+    return {it.path: os.path.join(os.path.dirname(it.named), os.path.basename(places[it.path])) for it in moved}
+
+
+def rebase(moved: Mapping[str, str], item: Item, clone: Path) -> None:
+    """Lets the clone of a qcow2 image name the new place of its backing file."""
+    if item.backing in moved:
+        kind = json.loads(_qemu_img("info", "-f", "qcow2", "--output=json", clone)).get("backing-filename-format")
+        _qemu_img("rebase", "-u", "-f", "qcow2", "-b", moved[item.backing], *["-F", kind] * bool(kind), clone)
+
+
+def _qemu_img(*words: str | Path) -> str:
+    done = subprocess.run(["qemu-img", *words], capture_output=True, text=True, errors="replace", check=False)
+    if done.returncode:
+        raise ClusterError(f"the backing file of a restored image cannot be set: {done.stderr.strip()}")
+    return done.stdout

@@ -1,0 +1,287 @@
+"""Makes, restores and schedules the snapshots of protected guests, in the service of one host."""
+
+import asyncio
+import logging
+import zlib
+from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+from contextlib import asynccontextmanager, suppress
+from functools import partial
+from typing import Any, Final, final
+
+from corral import Busy, ClusterError
+from corral.guests import rules
+from corral.guests.records import NO_SNAPSHOT, PAUSED, TEXT_MAX, Definition, Finding, Guest, Restoring, Schedule
+from corral.guests.service import Service
+from corral.guests.snapshots import guestfiles, pause, restoring, retention
+from corral.guests.snapshots.draft import Draft, Source
+from corral.guests.snapshots.manifest import Consistency, Manifest
+from corral.guests.snapshots.pause import Pause
+from corral.guests.snapshots.subject import GUEST, Subject
+from corral.guests.threads import Threads
+
+LOOK_S: Final = 5
+CATCH_UP_S: Final = 1  # The clones catch up for so long with the writes that a freeze causes.
+PAUSE_S: Final = 20  # A guest is continued after this time, and its snapshot is discarded.
+RETRY_S: Final = 300  # A scheduled snapshot that has failed is tried again after this time at the latest.
+LATE_S: Final = 900  # A scheduled snapshot is overdue if it takes longer.
+SCHEDULED_MAX: Final = 2  # A host makes so many scheduled snapshots at a time.
+CLOSE_S: Final = 2 * pause.AGENT_S + PAUSE_S
+
+log = logging.getLogger("corral.guests")
+
+
+@final
+class Work:
+    """One operation on the snapshots of a guest. It has a thread of its own for the files, so that a datastore that
+    hangs stops only its own guests, and no late call follows the release of the lock."""
+
+    def __init__(self, service: Service, uuid: str) -> None:
+        working = {name: each.path for name, each in service.local.mounts.items() if each.state == "working"}
+        self.subject: Final = Subject(GUEST + uuid, working)
+        self.in_thread: Final = Threads(1)
+        self.files: Final = guestfiles.GuestFiles(self.subject, service.local.places())
+
+    async def sources(self, definition: Definition, *, skips_missing: bool = False) -> list[Source]:
+        return await self.in_thread(self.files.sources)(definition, skips_missing=skips_missing)
+
+    @asynccontextmanager
+    async def draft(self, sources: Sequence[Source], name: str, rule: retention.Rule | None) -> AsyncIterator[Draft]:
+        draft = await self.in_thread(Draft)(self.subject, sources, name, rule)
+        try:
+            await self.in_thread(draft.prepare)(sources)
+            yield draft
+        finally:
+            await self.in_thread(draft.close)()
+
+
+@final
+class GuestSnapshots:
+    """The methods for requests return sentences for the operator, and raise ClusterError and OSError."""
+
+    def __init__(self, service: Service) -> None:
+        self._service: Final = service
+        self._tasks: Final[dict[tuple[str, str], asyncio.Task[None]]] = {}  # The key is a kind of work and a UUID.
+        self._due: Final[dict[str, tuple[Schedule, float]]] = {}  # Each guest has the time of its next snapshot.
+        self._findings: Final[dict[tuple[str, str], Finding]] = {}
+        self._scheduled: Final = asyncio.Semaphore(SCHEDULED_MAX)
+        self._is_closed = False
+
+    @asynccontextmanager
+    async def _work(self, uuid: str) -> AsyncIterator[Work]:
+        work = Work(self._service, uuid)
+        try:
+            yield work
+        finally:
+            await work.in_thread(work.subject.unlock)()
+
+    async def _record(self, uuid: str) -> Guest:
+        if not isinstance(guest := await self._service.store.get(uuid), Guest):
+            raise ClusterError("it is not protected any more, or its record is damaged")
+        return guest
+
+    def _runs_here(self, guest: Guest) -> bool:
+        return [(each.node, each.is_up) for each in guest.runners] == [(self._service.me.node, True)]
+
+    # --- creating
+
+    async def create(self, guest: Guest, name: str, rule: retention.Rule | None) -> list[str]:
+        if guest.restoring:
+            raise ClusterError(rules.RESTORING)
+        if guest.definition.obstacle:
+            raise ClusterError(f"{guest.definition.obstacle}; remove that cause first")
+        if guest.runners and not self._runs_here(guest):
+            raise ClusterError("it is starting or migrating; try again when it runs")
+        async with self._work(guest.uuid) as work:
+            sources = await work.sources(guest.definition)
+            await work.in_thread(work.subject.lock)({each.datastore for each in sources})
+            if not guest.runners:
+                return await self._of_stopped(work, guest, sources, name, rule)
+            async with work.draft(sources, name, rule) as draft:
+                consistency, remark = await self._finish_running(work, draft, guest.definition, sources)
+                return await work.in_thread(draft.commit)(guest.name, consistency, guest.definition) + remark
+
+    async def _of_stopped(
+        self, work: Work, guest: Guest, sources: list[Source], name: str, rule: retention.Rule | None
+    ) -> list[str]:
+        async with work.draft(sources, name, rule) as draft:
+            await work.in_thread(draft.finish)(sources)
+            if not guest.restoring and await self._record(guest.uuid) != guest:  # Each start changes the record.
+                raise ClusterError("it was started or changed during the snapshot; try again")
+            consistency: Consistency = "crash" if guest.definition.is_saved or guest.end else "off"
+            return await work.in_thread(draft.commit)(guest.name, consistency, guest.definition)
+
+    async def _finish_running(
+        self, work: Work, draft: Draft, definition: Definition, sources: list[Source]
+    ) -> tuple[Consistency, list[str]]:
+        """Takes the files in one pause. Returns the consistency, and a sentence if the guest could not be frozen."""
+        service, uuid = self._service, definition.uuid
+        if uuid in service.recorder.migrating | service.recorder.busy | service.pausing or self._is_closed:
+            raise ClusterError("it is migrating, or another command works on it; try again")
+        guest, in_thread, was_frozen = Pause(service.hypervisor, uuid), Threads(1), False
+        service.pausing.add(uuid)
+        try:
+            reason = await in_thread(guest.freeze)()
+            async with asyncio.timeout(PAUSE_S):
+                await work.in_thread(draft.prepare)(sources, CATCH_UP_S)
+                live = await in_thread(guest.begin)()
+                present = await work.sources(definition)
+                is_same = all(each.is_written for each in {*present} ^ {*sources})
+                if not is_same or live.mirrors or not live.disks.items() <= definition.disks.items():
+                    raise ClusterError("its disks have just changed; try again")
+                await work.in_thread(draft.finish)(present)
+                await in_thread(guest.check)()
+        except TimeoutError:
+            raise ClusterError(
+                f"libvirt or a datastore has not answered in {PAUSE_S} s, so the guest goes on"
+            ) from None
+        finally:
+            try:
+                was_frozen = await in_thread(guest.end)()
+            except ClusterError as error:
+                reason = f"{error}; `corral health` shows when it goes on"
+            finally:
+                service.pausing.discard(uuid)
+        return "frozen" if was_frozen else "crash", [f"its filesystems were not frozen: {reason}"] * bool(reason)
+
+    async def _release(self, uuid: str) -> None:
+        """Resumes and thaws a guest for which that has failed, or whose snapshot has ended with the service."""
+        service, guest = self._service, Pause(self._service.hypervisor, uuid)
+        if uuid in service.pausing:
+            return
+        service.pausing.add(uuid)
+        try:
+            domain = (await service.hypervisor.domains()).get(uuid)
+            await Threads(1)(guest.forget if domain is None or domain.end else guest.end)()
+        finally:
+            service.pausing.discard(uuid)
+
+    # --- restoring
+
+    async def restore(self, guest: Guest, name: str) -> list[str]:
+        """The record gets the intent first, so no start comes in between. Each host can finish the rest (SNAP-2)."""
+        async with self._work(guest.uuid) as work:
+            await work.in_thread(work.subject.lock)(work.subject.mounts.keys() & guest.definition.datastores)
+            await self._settle_restore(work, guest.uuid)
+            manifest = await work.in_thread(work.subject.find)(name)
+            intent = Restoring(restoring.new_id(), tuple(sorted({each.datastore for each in manifest.items})))
+            for datastore in intent.datastores:
+                await work.in_thread(work.subject.mountpoint)(datastore)
+            guest = await self._service.change(guest.uuid, partial(rules.restoring, intent=intent))
+            try:
+                return await self._stage(work, guest, manifest, intent.id)
+            finally:
+                await self._settle_restore(work, guest.uuid)
+
+    async def _stage(self, work: Work, guest: Guest, manifest: Manifest, restore_id: str) -> list[str]:
+        """Makes the snapshot of the present state, and the clones that will replace the files."""
+        files, in_thread, records = work.files, work.in_thread, await self._service.store.read()
+        others = [each.definition for each in records.guests.values() if each.uuid != guest.uuid]
+        present = await work.sources(guest.definition, skips_missing=True)
+        places = await in_thread(files.new_places)(manifest, present, others, restore_id)
+        moved, check = guestfiles.new_names(manifest, places), partial(files.require_unlocked, places.values())
+        await in_thread(check)()
+        lines = await self._of_stopped(work, guest, present, restoring.safety_name(restore_id), None) if present else []
+        await in_thread(restoring.stage)(
+            work.subject, manifest, places, restore_id, check=check,
+            definition=await in_thread(files.restored)(manifest, moved), adjust=partial(guestfiles.rebase, moved),
+        )  # fmt: skip
+        kept = (f"{it.named} stays, and the guest uses {moved[it.path]}" for it in manifest.items if it.path in moved)
+        return [*lines, f"the snapshot {manifest.name} is restored", *kept]
+
+    async def _settle_restore(self, work: Work, uuid: str) -> None:
+        """Completes or undoes the restore that the record announces. The caller has the lock."""
+        service, subject, guest = self._service, work.subject, await self._record(uuid)
+        if (intent := guest.restoring) is not None:
+            for datastore in intent.datastores:
+                await work.in_thread(subject.mountpoint)(datastore)  # The note is on one of them.
+            pending = await work.in_thread(restoring.pending)(subject)
+            done = pending and pending[1].id == intent.id and await work.in_thread(restoring.complete)(subject)
+            definition = None
+            if done and done.definition:
+                in_use = service.records.disks_beside(uuid)
+                definition = await service.store.examine(done.definition, service.local.places(), in_use)
+            await service.change(uuid, partial(rules.restored, definition=definition))
+        await work.in_thread(restoring.forget)(subject)
+
+    async def _finish_restore(self, uuid: str) -> None:
+        """Ends a restore whose host has failed. A host that is still at work has the lock."""
+        async with self._work(uuid) as work:
+            intent = (await self._record(uuid)).restoring
+            if intent and work.subject.mounts.keys() >= {*intent.datastores}:
+                with suppress(Busy):
+                    await work.in_thread(work.subject.lock)(intent.datastores, 0)
+                    await self._settle_restore(work, uuid)
+
+    # --- the schedule, and the work that a failure has left
+
+    async def run(self) -> None:
+        """Runs until it is cancelled."""
+        service = self._service
+        while True:
+            guests, now = service.records.guests, service.machine.clock()
+            wanted = {(PAUSED, uuid) for uuid in pause.unfinished()}
+            for kind, uuid in wanted:
+                self._start(kind, uuid, self._release, "it may still be frozen or paused for a snapshot")
+            for guest in [each for each in guests.values() if each.schedule or each.restoring]:
+                wanted.add((NO_SNAPSHOT, guest.uuid))
+                if guest.restoring:
+                    self._start(NO_SNAPSHOT, guest.uuid, self._finish_restore, "its restore cannot be completed")
+                elif not guest.schedule or not self._runs_here(guest):
+                    wanted.discard((NO_SNAPSHOT, guest.uuid))
+                elif (due := self._due.get(guest.uuid)) is None or due[0] != guest.schedule or now >= due[1]:
+                    self._start(NO_SNAPSHOT, guest.uuid, self._follow_schedule, "its scheduled snapshot has failed")
+                    if now > self._due.setdefault(guest.uuid, (guest.schedule, now))[1] + LATE_S:
+                        text = (
+                            f"its scheduled snapshot has waited for {LATE_S} s for a datastore or for other snapshots"
+                        )
+                        self._findings[NO_SNAPSHOT, guest.uuid] = Finding(NO_SNAPSHOT, text, (guest.name,))
+            for key in self._findings.keys() - wanted:
+                del self._findings[key]
+            for uuid in [each for each in self._due if (NO_SNAPSHOT, each) not in wanted]:
+                del self._due[uuid]
+            service.snapshot_findings = tuple(self._findings.values())
+            await asyncio.sleep(LOOK_S)
+
+    def _start(self, kind: str, uuid: str, work: Callable[[str], Coroutine[Any, Any, None]], failure: str) -> None:
+        """Begins work for a guest, unless work of that kind is under way. Its error becomes a finding."""
+
+        async def report() -> None:
+            try:
+                await work(uuid)
+                self._findings.pop((kind, uuid), None)
+            except (ClusterError, OSError) as error:
+                guest = self._service.records.guests.get(uuid)
+                finding = Finding(kind, f"{failure}: {error}"[:TEXT_MAX], (guest.name if guest else uuid,))
+                if self._findings.get((kind, uuid)) != finding:
+                    log.warning("the guest %r: %r", finding.guests[0], finding.text)
+                self._findings[kind, uuid] = finding
+            finally:
+                del self._tasks[kind, uuid]
+
+        if (kind, uuid) not in self._tasks:
+            self._tasks[kind, uuid] = asyncio.create_task(report())
+
+    async def _follow_schedule(self, uuid: str) -> None:
+        """Makes a snapshot unless this period has one. The periods of each guest begin at another time."""
+        machine = self._service.machine
+        async with self._scheduled:
+            guest = await self._record(uuid)
+            if (schedule := guest.schedule) is None or not self._runs_here(guest):
+                return
+            now, wait = machine.time_of_day(), float(min(schedule.every, RETRY_S))
+            began = now - (now + zlib.crc32(uuid.encode())) % schedule.every
+            try:
+                async with self._work(uuid) as work:
+                    snapshots = (await work.in_thread(work.subject.listing)()).snapshots
+                if not any(each.is_automatic and began <= each.time <= now for each in snapshots):
+                    await self.create(guest, "", schedule.keep)
+                wait = min(schedule.every, began + schedule.every - machine.time_of_day())
+            finally:
+                self._due[uuid] = schedule, machine.clock() + wait
+
+    async def close(self) -> None:
+        """Returns when no guest is paused for a snapshot any more, or after CLOSE_S. No further pause begins."""
+        self._is_closed = True
+        for _ in range(10 * CLOSE_S):
+            if self._service.pausing:
+                await asyncio.sleep(0.1)

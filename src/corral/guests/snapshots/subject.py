@@ -1,0 +1,250 @@
+"""The snapshots of one guest or directory, in the directory .snapshots of each datastore. All functions block.
+
+SNAP-1  A snapshot exists once its manifest is durable, and then has all its files. No other files remain in the end.
+"""
+
+import errno
+import fcntl
+import os
+import re
+import struct
+import time
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import Final, NamedTuple, final
+
+from corral import Busy, ClusterError
+from corral.guests.hook import SNAPSHOTS
+from corral.guests.snapshots import retention
+from corral.guests.snapshots.manifest import ID, Item, Manifest, decode
+
+GUEST: Final = "guest-"  # The key of a guest is this and its UUID.
+MANIFEST: Final = re.compile(rf"({ID})\.manifest")
+PART: Final = re.compile(rf"({ID})@(.+)")  # The files of a snapshot on one datastore. The manifest is on the named one.
+MANIFEST_MAX: Final = 8 << 20
+LOCK_S: Final = 10
+GET_FLAGS: Final = 2 << 30 | struct.calcsize("l") << 16 | ord("f") << 8 | 1  # These are FS_IOC_GETFLAGS and SETFLAGS.
+SET_FLAGS: Final = 1 << 30 | struct.calcsize("l") << 16 | ord("f") << 8 | 2
+IMMUTABLE: Final = 0x10
+APPEND_ONLY: Final = 0x20
+
+
+class Listing(NamedTuple):
+    """The snapshots of a subject, oldest first. `damaged` has the error of each unreadable manifest by its id."""
+
+    snapshots: list[Manifest]
+    damaged: dict[str, str]
+
+
+@contextmanager
+def opened(path: Path) -> Iterator[int]:
+    """Opens a file or a directory for its attributes. It follows no link, because a user may have put one there."""
+    descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
+    try:
+        yield descriptor
+    finally:
+        os.close(descriptor)
+
+
+def sync(path: Path) -> None:
+    with opened(path) as descriptor:
+        os.fsync(descriptor)
+
+
+def flags_of(descriptor: int) -> int:
+    flags: int = struct.unpack_from("i", fcntl.ioctl(descriptor, GET_FLAGS, bytes(8)))[0]
+    return flags
+
+
+def set_flags(descriptor: int, flags: int) -> None:
+    fcntl.ioctl(descriptor, SET_FLAGS, struct.pack("i4x", flags))
+
+
+def write_durably(path: Path, content: bytes) -> None:
+    """The caller has the lock of the subject."""
+    with path.with_name("new").open("wb") as file:
+        file.write(content)
+        file.flush()
+        os.fsync(file.fileno())
+    path.with_name("new").replace(path)
+    sync(path.parent)
+
+
+def _names_in(directory: Path) -> list[str]:
+    with suppress(FileNotFoundError):
+        return sorted(os.listdir(directory))
+    return []
+
+
+def keys_on(mounts: Mapping[str, str]) -> set[str]:
+    """Returns the keys of all subjects that have had a snapshot on these datastores."""
+    return {key for mountpoint in mounts.values() for key in _names_in(Path(mountpoint, SNAPSHOTS))}
+
+
+@final
+class Subject:
+    """The snapshots with one `key`. `mounts` has the mount point of each datastore that works. The paths of the items
+    of a directory begin at `base`, and those of a guest with the name of their datastore.
+
+    The methods raise ClusterError and OSError, and those that change anything need `lock`."""
+
+    def __init__(self, key: str, mounts: Mapping[str, str], base: Path | None = None) -> None:
+        self.key: Final = key
+        self._base: Final = base
+        self.mounts: Final = mounts
+        self.locked: tuple[str, ...] = ()  # These are the names of datastores.
+        self._locks: Final = ExitStack()
+
+    def mountpoint(self, datastore: str) -> Path:
+        if datastore not in self.mounts or not os.path.ismount(self.mounts[datastore]):
+            raise ClusterError(f"the datastore {datastore} is not mounted on this host; see `corral datastore list`")
+        return Path(self.mounts[datastore])
+
+    def original(self, path: str = "") -> Path:
+        """Returns the file of the subject for the path of an item."""
+        if self._base is not None:
+            return self._base / path
+        datastore, _, below = path.partition("/")
+        return self.mountpoint(datastore) / below
+
+    def place(self, datastore: str) -> Path:
+        """Returns the directory of this subject on a datastore, which need not exist."""
+        top = self.mountpoint(datastore) / SNAPSHOTS
+        with suppress(FileNotFoundError):
+            if (found := top.lstat()).st_uid != os.geteuid() or found.st_mode & 0o077:
+                raise ClusterError(f"other users have access to {top}; give it to root, with the mode 700")
+        return top / self.key
+
+    def _places(self) -> Iterator[tuple[str, Path]]:
+        """Yields the datastores that have a directory of this subject, with that directory."""
+        for datastore, mountpoint in sorted(self.mounts.items()):
+            if os.path.lexists(Path(mountpoint, SNAPSHOTS, self.key)):
+                yield datastore, self.place(datastore)
+
+    def part(self, snapshot: str, main: str, datastore: str) -> Path:
+        """Returns the directory with the files on `datastore` of a snapshot whose manifest is on `main`."""
+        return self.place(datastore) / f"{snapshot}@{main}"
+
+    def path_of(self, manifest: Manifest, item: Item) -> Path:
+        return self.part(manifest.id, manifest.datastore, item.datastore) / item.path
+
+    # --- reading
+
+    def manifests(self) -> dict[str, Path]:
+        """Returns the path of each manifest by the id of its snapshot, which begins with its time."""
+        files = (place / name for _, place in self._places() for name in _names_in(place))
+        return dict(sorted((match[1], path) for path in files if (match := MANIFEST.fullmatch(path.name))))
+
+    def listing(self) -> Listing:
+        found = Listing([], {})
+        for snapshot, path in self.manifests().items():
+            try:
+                found.snapshots.append(read_manifest(path))
+            except FileNotFoundError:
+                continue  # Another host has just deleted it.
+            except ClusterError as error:
+                found.damaged[snapshot] = str(error)
+        found.snapshots.sort(key=lambda each: each.time)
+        return found
+
+    def find(self, name: str) -> Manifest:
+        """Returns the snapshot with this name or id."""
+        snapshots, damaged = self.listing()
+        if name in damaged:
+            raise ClusterError(f"the manifest of the snapshot {name} cannot be used: {damaged[name]}")
+        found = [each for each in snapshots if each.id == name] or [each for each in snapshots if each.name == name]
+        if not found:
+            raise ClusterError(f"it has no snapshot {name!r} on the mounted datastores; see `corral snapshot list`")
+        if found[1:]:
+            raise ClusterError(f"several snapshots have this name; use one of {', '.join(it.id for it in found)}")
+        return found[0]
+
+    # --- the lock
+
+    def lock(self, datastores: Collection[str] = (), seconds: float = LOCK_S) -> None:
+        """Locks the subject on these datastores, and on all others that have its snapshots. Then it removes what an
+        interrupted command has left. Raises Busy."""
+        self.unlock()
+        wanted, deadline = sorted({*datastores, *dict(self._places())}), time.monotonic() + seconds
+        for datastore in wanted:
+            self.place(datastore).parent.mkdir(0o700, exist_ok=True)
+            (place := self.place(datastore)).mkdir(0o700, exist_ok=True)
+            file = self._locks.enter_context((place / "lock").open("ab"))
+            while not _try_lock(file.fileno()):
+                if time.monotonic() > deadline:
+                    raise Busy("another command or a schedule works on its snapshots; try again when that has ended")
+                time.sleep(0.05)
+        self.locked = tuple(wanted)
+        self.sweep()
+
+    def unlock(self) -> None:
+        self.locked = ()
+        with suppress(OSError):
+            self._locks.close()
+
+    # --- deleting
+
+    def delete(self, name: str) -> None:
+        """Deletes the snapshot with this name or id. A damaged one has only its id."""
+        self._delete([name if name in self.manifests() else self.find(name).id])
+
+    def prune(self, rule: retention.Rule, newest: Manifest) -> list[Manifest]:
+        """Deletes and returns the snapshots that the rule does not keep."""
+        expired = retention.expired(self.listing().snapshots, rule, newest)
+        self._delete([each.id for each in expired])
+        return expired
+
+    def _delete(self, snapshots: Collection[str]) -> None:
+        paths = [path for snapshot, path in self.manifests().items() if snapshot in snapshots]
+        for path in paths:
+            path.unlink()
+        for directory in {path.parent for path in paths}:
+            sync(directory)  # The files on another datastore must not go first (SNAP-1).
+        self.sweep()
+
+    def sweep(self) -> None:
+        """Removes the files of the snapshots that certainly have no manifest."""
+        for datastore in self.locked:
+            for name in _names_in(place := self.place(datastore)):
+                if (match := PART.fullmatch(name)) and self._lacks_manifest(match[1], match[2]):
+                    _remove_tree(place / name)
+
+    def _lacks_manifest(self, snapshot: str, main: str) -> bool:
+        try:
+            (self.place(main) / f"{snapshot}.manifest").lstat()
+        except FileNotFoundError:
+            return os.path.ismount(self.mounts[main])
+        except (ClusterError, OSError):
+            pass
+        return False
+
+
+def read_manifest(path: Path) -> Manifest:
+    with path.open("rb") as file:
+        manifest = decode(file.read(MANIFEST_MAX), Manifest)
+    if path.name != f"{manifest.id}.manifest":
+        raise ClusterError("it belongs to another snapshot")
+    return manifest
+
+
+def _try_lock(descriptor: int) -> bool:
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True
+
+
+def _remove_tree(top: Path) -> None:
+    for directory, _, names in os.walk(top, topdown=False):
+        for path in (Path(directory, name) for name in names):
+            try:
+                path.unlink()
+            except OSError as error:
+                if error.errno != errno.EPERM:
+                    raise
+                with opened(path) as descriptor:
+                    set_flags(descriptor, 0)
+                path.unlink()
+        os.rmdir(directory)

@@ -1,0 +1,242 @@
+"""The snapshots of directories (docs/workloads/snapshots.md), on real mounts of a cluster."""
+
+import json
+import os
+import subprocess
+import sys
+from itertools import count
+from pathlib import Path
+
+import pytest
+
+import corral
+from corral.guests.snapshots import directories, draft, restoring
+from corral.guests.snapshots.draft import Draft
+from tests.integration.commands import command
+from tests.integration.fuse_support import needs_fuse
+from tests.support.plants import source
+from tests.support.plants.beside import caught_by
+from tests.support.real.directio import MIB, PAGE, opened, write_direct
+from tests.support.real.stories import Mounted
+
+pytestmark = [*needs_fuse, pytest.mark.root, pytest.mark.slow]
+
+FILES = ("a.raw", "below/b.raw", "small")
+CHANGES = {"os.mkdir", "os.link", "os.rename", "os.remove", "os.rmdir", "os.chmod", "os.chown"}
+numbers = count()
+
+
+@pytest.fixture(scope="module")
+def mounted(tmp_path_factory):
+    """At the end, fsck must find nothing."""
+    found = Mounted(tmp_path_factory.mktemp("cluster") / "c", nodes=2, detect=5)
+    try:
+        found.restore()
+        yield found
+        for node in (1, 2):
+            found.cluster.mounts.unmount(node)
+        found.cluster.fsck()
+    finally:
+        found.end()
+
+
+class Images:
+    """A new directory, whose files all have one byte as their content."""
+
+    def __init__(self, mounted):
+        self.mounted, self.name = mounted, f"it's <{next(numbers)}> [red]"
+        (self.path() / "below").mkdir(parents=True)
+        self.fill(b"1")
+
+    def path(self, node=1):
+        return self.mounted.mount(node) / self.name
+
+    def fill(self, byte):
+        for name in FILES:
+            (self.path() / name).write_bytes(byte * (MIB if name.endswith("raw") else 10))
+
+    def bytes(self):
+        return {byte for name in FILES for byte in set((self.path(2) / name).read_bytes().decode())}
+
+    def run(self, verb, *words, node=1, check=True):
+        socket = str(self.mounted.layout.node(node).socket)
+        return command("--socket", socket, "snapshot", verb, str(self.path(node)), *words, check=check)
+
+    def refused(self, *words, node=1):
+        done = self.run(*words, node=node, check=False)
+        assert done.returncode
+        return done.stderr
+
+    def listed(self):
+        return {each["name"]: each for each in json.loads(self.run("list", "--json", node=2).stdout)["snapshots"]}
+
+    def subject(self, node=1):
+        return directories.subject_of(str(self.path(node)), {"home": str(self.mounted.mount(node))})
+
+
+@pytest.fixture
+def images(mounted):
+    return Images(mounted)
+
+
+def test_a_directory_is_restored_from_another_node_and_that_can_be_taken_back(images):
+    os.chown(images.path() / "a.raw", 12, 13)
+    os.chmod(images.path() / "below", 0o710)
+    os.setxattr(images.path() / "a.raw", "user.note", b"kept")
+    with opened(images.path() / "a.raw", os.O_DIRECT) as guest:
+        write_direct(guest, 0, b"1" * PAGE)
+        images.run("create", "first <one>")
+        write_direct(guest, 0, b"2" * PAGE)
+        assert "on node 1 has" in images.refused("restore", "first <one>", node=2)
+    assert "already" in images.refused("create", "first <one>")
+    first = images.listed()["first <one>"]
+    assert (first["consistency"], first["exclusive_bytes"]) == ("each file", 16 * PAGE)
+    with pytest.raises(PermissionError):
+        Path(first["files"][str(images.path(2) / "a.raw")]).unlink()
+    subprocess.run(["rm", "-r", images.path() / "below"], check=True)
+    (images.path() / "newer").touch()
+    assert "newer is newer than the snapshot, and stays" in images.run("restore", "first <one>", node=2).stdout
+    assert images.bytes() == {"1"}
+    assert ((images.path() / "a.raw").stat()[4:6], (images.path() / "below").stat().st_mode) == ((12, 13), 0o40710)
+    assert os.getxattr(images.path() / "a.raw", "user.note") == b"kept"
+    (safety,) = images.listed().keys() - {"first <one>"}
+    images.run("restore", safety)
+    assert images.bytes() == {"1", "2"}
+    overview = command("--socket", str(images.mounted.layout.node(1).socket), "snapshot", "list").stdout
+    assert images.name in overview
+    assert "first <one>" in images.run("list").stdout
+    for name in images.listed():
+        images.run("delete", "--yes", name)
+    assert os.listdir(images.subject().place("home")) == ["lock"]
+
+
+def test_the_commands_surround_the_last_step_and_a_failure_leaves_no_snapshot(images, tmp_path):
+    small, mark = f'"{images.path()}/small"', tmp_path / "after"
+    images.run("create", "good", "--before", f"rm {small}; echo -n 2 > {small}", "--after", f"echo -n 3 > {small}")
+    assert Path(images.listed()["good"]["files"][str(images.path(2) / "small")]).read_bytes() == b"2"
+    assert "--before has failed" in images.refused("create", "--before", "false", "--after", f"touch {mark}")
+    mark.unlink()
+    images.refused("create", "--before", "kill $PPID; sleep 5", "--after", f"touch {mark}")
+    assert mark.exists()
+    assert "--after has failed" in images.refused("create", "--after", "false")
+    assert [*images.listed()] == ["good"]
+    assert len(os.listdir(images.subject().place("home"))) == 3
+
+
+def test_retention_a_full_datastore_and_two_operators(images, monkeypatch):
+    images.run("create", "mine")
+    for _ in range(3):
+        images.run("create", "--keep", "last=2")
+    assert [each["is_automatic"] for each in images.listed().values()] == [False, True, True], "SNAP-4"
+    monkeypatch.setattr(draft, "FREE_MIN", 1)
+    first, second = images.subject(1), images.subject(2)
+    try:
+        with pytest.raises(corral.ClusterError, match="is skipped"):
+            directories.create(first, "", {"last": 1}, "", "")
+        with pytest.raises(corral.Busy):
+            second.lock(seconds=0)
+    finally:
+        first.unlock()
+        second.unlock()
+
+
+def test_a_damaged_manifest_keeps_its_files_until_it_is_deleted(images):
+    images.run("create", "damaged")
+    ((identity, path),) = images.subject().manifests().items()
+    path.write_bytes(path.read_bytes().replace(b"a.raw", b"x.raw"))
+    images.run("create", "sound")
+    assert identity in images.run("list").stderr
+    assert "cannot be used" in images.refused("restore", identity)
+    assert len(os.listdir(path.parent)) == 5
+    images.run("delete", "--yes", identity)
+    assert len(os.listdir(path.parent)) == 3
+
+
+def is_killed_at(step, work):
+    """Runs `work` in a process that ends just before this change of a file, and returns whether it has come so far."""
+
+    def look(event, _):
+        if event in CHANGES and next(steps) == step:
+            os._exit(9)
+
+    if not (child := os.fork()):
+        try:
+            steps = count()
+            sys.addaudithook(look)
+            work()
+            os._exit(0)
+        finally:
+            os._exit(1)
+    status = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+    assert status in (0, 9)
+    return bool(status)
+
+
+def check_snapshots(subject):
+    """Each snapshot has all its files, and the next command removes all others."""
+    snapshots = subject.listing().snapshots
+    for manifest in snapshots:
+        sizes = [subject.path_of(manifest, item).stat().st_size for item in manifest.items]
+        assert sizes == [MIB, MIB, 10], "SNAP-1"
+    subject.lock()
+    subject.unlock()
+    parts = [name for name in os.listdir(subject.place("home")) if "@" in name]
+    assert len(parts) == len(snapshots), "SNAP-1"
+
+
+@pytest.mark.filterwarnings("ignore:.*fork")
+def test_a_command_that_creates_and_deletes_is_killed_at_each_step(images):
+    directories.create(subject := images.subject(), "", {"last": 1}, "", "")
+    subject.unlock()
+    for step in count():
+        was_killed = is_killed_at(step, lambda: directories.create(images.subject(), "", {"last": 1}, "", ""))
+        check_snapshots(subject)
+        if not was_killed:
+            break
+    assert (step > 15, len(subject.manifests())) == (True, 1)
+
+
+@caught_by("SNAP-1", test_a_command_that_creates_and_deletes_is_killed_at_each_step)
+def test_plant_the_files_get_their_names_after_the_manifest(monkeypatch):
+    def commit(self, *arguments, commit=Draft.commit):
+        late = []
+        monkeypatch.setattr(Draft, "_keep", lambda it, each: late.append(each) or item_of(it, each))
+        lines = commit(self, *arguments)
+        for each in late:
+            self._clones[each].keep()
+        return lines
+
+    def item_of(self, each):
+        return draft.Item(each.path, each.datastore, draft.Owner(0, 0, 0), self._finished[each].st_size, 0)
+
+    monkeypatch.setattr(Draft, "commit", commit)
+
+
+@pytest.mark.filterwarnings("ignore:.*fork")
+def test_a_restore_is_killed_at_each_step(images):
+    directories.create(subject := images.subject(), "first", None, "", "")
+    subject.unlock()
+    mixed = 0
+    for step in count():
+        images.fill(b"2")
+        was_killed = is_killed_at(step, lambda: directories.restore(images.subject(), "first", lambda _: None))
+        if len(images.bytes()) > 1:
+            mixed += 1
+            assert "repeat `corral snapshot restore`" in images.refused("create")
+        subject.lock()
+        restoring.complete(subject)
+        restoring.forget(subject)
+        for each in subject.listing().snapshots[1:]:
+            subject.delete(each.id)
+        subject.unlock()
+        assert images.bytes() in ({"1"}, {"2"}), "SNAP-2"
+        assert not [*images.path().rglob(".*")]
+        if not was_killed:
+            break
+    assert (mixed, images.bytes()) == (2, {"1"})
+
+
+@caught_by("SNAP-2", test_a_restore_is_killed_at_each_step)
+def test_plant_an_interrupted_restore_is_dropped(monkeypatch):
+    begun = "restore.inodes is None or not _hidden(subject, restore, 0).exists()"
+    source.rewrite(monkeypatch, restoring, "complete", "restore.inodes is None", begun)

@@ -1,0 +1,186 @@
+"""The snapshots of a protected guest on three real libvirt daemons, beside faults.
+
+    python -m tests.integration.snapshots DIRECTORY
+
+It needs namespaces of its own, so a test runs it as a program. The guest has a qcow2 image on a template, and a raw
+image on a second datastore. Its QEMU writes a byte to both, in place of an operating system.
+"""
+
+import asyncio
+import json
+import os
+import re
+import signal
+import sys
+import time
+from contextlib import suppress
+from pathlib import Path
+
+from corral.guests import rules
+from corral.guests.records import Restoring
+from corral.guests.snapshots import pause, restoring
+from corral.guests.snapshots.subject import GUEST, Subject
+from corral.guests.store import Store
+from corral.localcluster.demo.checks import Failed
+from corral.localcluster.demo.ha.hosts import NODES, isolate_process, until
+from tests.integration.protected import NAME, SERVICE, PacedHosts, health, host_of, refused
+from tests.support.guests.real import define, processes
+
+TEMPLATE = 0x77
+SECOND = """<disk type='file'><driver type='raw' cache='none'/><source file='/var/lib/libvirt/more/second.raw'/>
+    <target dev='vdb' bus='virtio'/></disk>"""
+
+
+def write(hosts, byte):
+    for disk in ("virtio-disk0", "virtio-disk1"):
+        request = f'qemu-io -d /machine/peripheral/{disk}/virtio-backend "write -P {byte} 0 1M"'
+        hosts.virsh(host_of(hosts), "qemu-monitor-command", "--hmp", NAME, request)
+
+
+def start_and_read(hosts, byte):
+    """The first image also has the bytes of its template."""
+    hosts.corral("guest", "start", NAME)
+    paths = re.findall(r"vd. +(\S+)", hosts.virsh(node := host_of(hosts), "domblklist", NAME))
+    inside = "nsenter", "--mount", "--root", f"--target={processes(hosts, node, SERVICE)[0]}"
+    for path, kind in zip(paths, ("qcow2", "raw"), strict=True):
+        reads = [f"read -P {byte} 0 1M", *[f"read -P {TEMPLATE} 1M 1M"] * (kind == "qcow2")]
+        hosts.run(*inside, "qemu-io", "-rU", "-f", kind, *(f"--cmd={each}" for each in reads), path)
+
+
+def listed(hosts):
+    hosts.pace()
+    return {each["name"]: each for each in json.loads(hosts.corral("snapshot", "list", "--json", NAME))["snapshots"]}
+
+
+def disks(hosts):
+    return hosts.datastore(1) / "web/disk", hosts.datastore(1).with_name("mnt-more") / "second.raw"
+
+
+def prepare(hosts):
+    with (lun := hosts.directory / "more").open("wb") as file:
+        file.truncate(1 << 30)
+    hosts.corral("datastore", "add", str(lun), "--name", "more", "-o", "lost=kill,grace=30")
+    hosts.cluster.config, data = hosts.layout.load(), hosts.datastore(1)
+    for node in NODES:
+        (hosts.directory / f"host{node}/state/more").symlink_to(hosts.datastore(node).with_name("mnt-more"))
+    define(hosts, 1, NAME, "web", SECOND)
+    (data / "template").write_bytes(bytes([TEMPLATE]) * (8 << 20))
+    hosts.run("qemu-img", "create", "-f", "qcow2", "-b", "../template", "-F", "raw", str(disks(hosts)[0]))
+    hosts.run("qemu-img", "create", "-f", "raw", str(disks(hosts)[1]), "8M")
+    hosts.virsh(1, "start", NAME)
+    until("the second datastore", lambda: all("more" in it.host.datastores for it in hosts.overview().hosts.values()))
+    hosts.corral("guest", "protect", NAME)
+
+
+def a_deleted_disk_is_restored(hosts):
+    write(hosts, 1)
+    hosts.corral("snapshot", "create", NAME, "one")
+    assert hosts.virsh(host_of(hosts), "domstate", NAME) == "running"
+    write(hosts, 2)
+    one = listed(hosts)["one"]
+    assert (one["consistency"], len(one["files"]), one["exclusive_bytes"] >= 2 << 20) == ("crash", 3, True)
+    refused(hosts.corral, "snapshot", "restore", NAME, "one", match="stop it first")
+    hosts.corral("guest", "stop", "--force", NAME)
+    disks(hosts)[1].unlink()
+    hosts.corral("snapshot", "restore", NAME, "one")
+    start_and_read(hosts, 1)
+
+
+def a_paused_guest_stays_paused_and_one_that_a_killed_service_has_paused_goes_on(hosts):
+    hosts.virsh(node := host_of(hosts), "suspend", NAME)
+    hosts.corral("snapshot", "create", NAME, "paused")
+    assert hosts.virsh(node, "domstate", NAME) == "paused"
+    service = processes(hosts, node, SERVICE)[0]
+    uuid = hosts.virsh(node, "domuuid", NAME)
+    Path(f"/proc/{service}/root{pause.NOTES}/{uuid}.resume").touch()
+    os.kill(service, signal.SIGKILL)
+    until("the guest to go on", lambda: hosts.virsh(node, "domstate", NAME) == "running")
+    hosts.wait_ready(node)
+
+
+def an_image_that_has_become_a_backing_file_is_not_replaced(hosts):
+    """The template changes too, so the restored image needs a copy of it."""
+    write(hosts, 3)
+    hosts.corral("guest", "snapshot", NAME)
+    hosts.corral("guest", "stop", "--force", NAME)
+    (hosts.datastore(1) / "template").write_bytes(bytes(8 << 20))
+    before = disks(hosts)[0].read_bytes()
+    assert hosts.corral("snapshot", "restore", NAME, "one").count(" stays, and the guest uses ") == 3
+    assert disks(hosts)[0].read_bytes() == before, "SNAP-3"
+    start_and_read(hosts, 1)
+
+
+def the_schedule_outlasts_the_host(hosts):
+    def automatic():
+        return {name for name, each in listed(hosts).items() if each["is_automatic"]}
+
+    def is_made():
+        with suppress(Failed):  # The last scheduled snapshot may still be under way.
+            return hosts.corral("snapshot", "create", NAME, "four")
+
+    hosts.corral("snapshot", "schedule", NAME, "--every", "10s", "--keep", "last=2")
+    earlier = until("a scheduled snapshot", automatic)
+    hosts.kill(old := host_of(hosts))
+    host_of(hosts, not_on=old)
+    hosts.bring_back(old)
+    until("the retention", lambda: earlier.isdisjoint(automatic()))
+    assert "one" in listed(hosts), "SNAP-4"
+    assert "no schedule" in hosts.corral("snapshot", "schedule", NAME, "--off")
+    write(hosts, 4)
+    until("a snapshot by hand", is_made)
+
+
+def another_host_completes_a_restore(hosts):
+    """This process stands for a service that dies after it has replaced the first disk."""
+
+    async def announce():
+        store = Store()
+        store.mountpoint = str(hosts.datastore(1))
+        await store.decide(lambda records: rules.restoring(records.guests[uuid], Restoring("id", ("data", "more"))))
+
+    write(hosts, 5)
+    uuid = hosts.virsh(home := host_of(hosts), "domuuid", NAME)
+    hosts.corral("guest", "stop", "--force", NAME)
+    subject = Subject(GUEST + uuid, {"data": str(hosts.datastore(1)), "more": str(disks(hosts)[1].parent)})
+    subject.lock()
+    asyncio.run(announce())
+    manifest = subject.find("four")
+    places = {item.path: item.path for item in manifest.items if item.is_written}
+    restoring.stage(subject, manifest, places, "id", check=lambda: None, definition=manifest.definition)
+    (first := subject.original(manifest.items[0].path)).with_name(f"{restoring.HIDDEN}id-0").rename(first)
+    refused(hosts.virsh, home, "start", NAME, match="being restored")
+    refused(hosts.corral, "guest", "start", "--timeout=6", NAME, match="being restored")
+    subject.unlock()
+    start_and_read(hosts, 4)
+
+
+def snapshots_outlast_the_protection(hosts):
+    assert "GUEST_" not in health(hosts)
+    hosts.corral("guest", "unprotect", NAME)
+    for name in listed(hosts):
+        hosts.corral("snapshot", "delete", "--yes", NAME, name)
+    for directory in (hosts.datastore(1), disks(hosts)[1].parent):
+        assert [each.name for each in directory.glob(".snapshots/*/*")] == ["lock"], "SNAP-1"
+
+
+STEPS = (
+    a_deleted_disk_is_restored, a_paused_guest_stays_paused_and_one_that_a_killed_service_has_paused_goes_on,
+    an_image_that_has_become_a_backing_file_is_not_replaced, the_schedule_outlasts_the_host,
+    another_host_completes_a_restore, snapshots_outlast_the_protection,
+)  # fmt: skip
+
+
+def main(directory):
+    isolate_process()
+    hosts = PacedHosts(Path(directory), lambda _: None)
+    hosts.start()
+    for step in (prepare, *STEPS):
+        began = time.monotonic()
+        step(hosts)
+        print(f"{step.__name__}: {time.monotonic() - began:.0f} s", flush=True)
+    hosts.finish()
+    print("all steps have passed")
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
