@@ -3,6 +3,7 @@
 import hashlib
 import zlib
 from collections.abc import Iterator
+from functools import lru_cache
 from posixpath import dirname
 from typing import Final, NamedTuple
 from xml.etree.ElementTree import Element, ParseError, fromstring, tostring
@@ -16,6 +17,7 @@ from corral.guests.records import Copy, Definition
 TPM_STATE: Final = "/var/lib/libvirt/swtpm"
 TPM: Final = "TPM state"
 RECORDED_MAX: Final = 32
+REMEMBERED: Final = 2048  # The repeated checks need not parse so many texts of XML again.
 PACKED_MAX: Final = 512 << 10  # The snapshots of a guest must leave room in its record.
 UNPACKED_MAX: Final = 256 << 20
 PASSED_THROUGH: Final = (
@@ -118,8 +120,13 @@ def _obstacles(root: Element) -> Iterator[str]:
             yield "its TPM lacks persistent_state='yes', so libvirt could delete the state of that TPM"
 
 
-def files(xml: str) -> Iterator[File]:
-    """Yields each file that the guest needs on another host."""
+@lru_cache(REMEMBERED)
+def files(xml: str) -> tuple[File, ...]:
+    """Returns each file that the guest needs on another host."""
+    return tuple(_files(xml))
+
+
+def _files(xml: str) -> Iterator[File]:
     root = _root(xml)
     for disk in root.iterfind("devices/disk"):
         if path := _attribute(disk, "source", "file"):
@@ -136,6 +143,7 @@ def files(xml: str) -> Iterator[File]:
         yield File("shared directory", source.attrib["dir"])
 
 
+@lru_cache(REMEMBERED)
 def needs(xml: str) -> Needs:
     root = _root(xml)
     sources = [each.attrib for each in root.iterfind("devices/interface/source")]
@@ -165,6 +173,7 @@ def optional_media(xml: str) -> dict[str, str]:
     return found
 
 
+@lru_cache(REMEMBERED)
 def migration_obstacle(xml: str, *, can_migrate_virtiofs: bool) -> str:
     """Returns a sentence about a part of a guest for which libvirt refuses a migration, or ""."""
     root = _root(xml)

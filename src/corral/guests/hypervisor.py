@@ -66,12 +66,12 @@ def load_libvirt() -> Any:
     return libvirt
 
 
-def _stamp(*paths: Path) -> tuple[tuple[Path, int, int], ...]:
-    found = []
-    for path in paths:
-        with suppress(FileNotFoundError):
-            found.append((path, (status := path.stat()).st_ino, status.st_mtime_ns))
-    return tuple(found)
+def _stamp(path: Path | str) -> tuple[int, int] | None:
+    try:  # Each step calls this six times for each guest, and `suppress` would double its time.
+        status = os.stat(path)
+    except FileNotFoundError:
+        return None
+    return status.st_ino, status.st_mtime_ns
 
 
 @final
@@ -117,7 +117,7 @@ class Hypervisor:
     def stamp(self) -> object:
         """Returns a value that changes when libvirt stores the state of any guest. Callers poll this value, because
         libvirt sends no event for a snapshot."""
-        return _stamp(QEMU_STATE, QEMU_CONFIG)
+        return _stamp(QEMU_STATE), _stamp(QEMU_CONFIG)
 
     def is_defined(self, name: str) -> bool:
         """Returns whether a guest has a stored definition. This also works while libvirt waits for its hook."""
@@ -220,16 +220,16 @@ class Hypervisor:
     def copies(self, names: Mapping[str, str]) -> dict[str, Copy]:
         """Returns the definitions and snapshots of guests by UUID. `names` maps each UUID to the guest's name. A guest
         that libvirt cannot report is left out."""
+        files = [(f"{each}/", ".xml") for each in (QEMU_STATE, QEMU_CONFIG, QEMU_CONFIG / "autostart")]
+        files += [(f"{QEMU_DATA}/save/", ".save"), (f"{QEMU_DATA}/snapshot/", ""), (f"{QEMU_DATA}/checkpoint/", "")]
         for uuid, name in names.items():
-            files = (directory / f"{name}.xml" for directory in (QEMU_STATE, QEMU_CONFIG, QEMU_CONFIG / "autostart"))
-            data = (QEMU_DATA / each for each in (f"save/{name}.save", f"snapshot/{name}", f"checkpoint/{name}"))
-            stamp = _stamp(*files, *data)
+            stamp = [_stamp(directory + name + ending) for directory, ending in files]
             if uuid not in self._definitions or self._definitions[uuid][0] != stamp:
                 self._definitions.pop(uuid, None)
                 with suppress(ClusterError), self._connected() as connection:
                     copy = self._copy_of(connection.lookupByUUIDString(uuid))
                     # A guest that starts or ends is active without a status file, and has the stamp of a stopped one.
-                    is_passing = copy.live and not any(path.parent == QEMU_STATE for path, _, _ in stamp)
+                    is_passing = copy.live and stamp[0] is None
                     self._definitions[uuid] = None if is_passing else stamp, copy
         return {uuid: self._definitions[uuid][1] for uuid in names if uuid in self._definitions}
 
