@@ -21,7 +21,8 @@ SETTLED_S: Final = 1  # Two changes of a directory within a shorter time may lea
 
 class Entry(msgspec.Struct, frozen=True):
     """The local note that a guest may run on this host. The host has written the guest's record at the time `since` or
-    later, and corrald had this `incarnation` then."""
+    later, and corrald had this `incarnation` then. With `is_evacuated`, the guest was told to end because its host
+    shuts down."""
 
     name: str
     boot: str
@@ -29,6 +30,7 @@ class Entry(msgspec.Struct, frozen=True):
     devices: tuple[str, ...] = ()  # A keeper without GUEST_RULES ignores an entry that lacks this field.
     end: End | None = None
     incarnation: int = 0
+    is_evacuated: bool = False
 
     def may_run(self, boot: str) -> bool:
         return self.boot == boot and not self.end

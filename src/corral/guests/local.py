@@ -64,7 +64,6 @@ class LocalHost:
         self._ledger: Final = ledger
         self._machine: Final = machine
         self.entries: Final = ledger.entries()
-        self._evacuated: Final[set[str]] = set()
         self.state = corral.HostState(has_lease=False, isolated=0, proofs=(), standby=False)
         self.promise = ledger.promise()
         self.protected = ledger.protected()
@@ -221,17 +220,22 @@ class LocalHost:
         while active := self.active():
             for uuid in active:
                 if self._machine.clock() >= deadline and uuid in self.entries:
-                    self._evacuated.add(uuid)
+                    self._note_evacuation(uuid)
                     self.kill(self.entries[uuid].name, "its host shuts down")
                     self.note_end(uuid, End.EVACUATED)
                 elif uuid not in spared:
-                    self._evacuated.add(uuid)
+                    self._note_evacuation(uuid)
                     with suppress(corral.ClusterError, TimeoutError):
                         async with asyncio.timeout(2):
                             await self._hypervisor.stop(uuid, force=False)
             await asyncio.sleep(2)
 
     # -- the ledger
+
+    def _note_evacuation(self, uuid: str) -> None:
+        """A guest may obey only after this service has crashed, and must not count as stopped on purpose then."""
+        if (entry := self.entries.get(uuid)) and not entry.is_evacuated:
+            self._put(uuid, replace(entry, is_evacuated=True))
 
     def note_start(self, uuid: str, name: str, runner: Runner) -> None:
         """Notes in the ledger that a guest may run here. Raises OSError if that fails, because the keeper could not
@@ -269,9 +273,10 @@ class LocalHost:
 
     def note_end(self, uuid: str, end: End | None) -> None:
         """Notes how a protected guest has ended. An `end` of None means that the guest runs."""
-        end = End.EVACUATED if end and uuid in self._evacuated else end
-        if uuid in self.entries and self.entries[uuid].end != end:
-            self._put(uuid, replace(self.entries[uuid], end=end))
+        if entry := self.entries.get(uuid):
+            end = End.EVACUATED if end and entry.is_evacuated else end
+            if entry.end != end:
+                self._put(uuid, replace(entry, end=end))
 
     def follow(self, records: Records, read_at: float, node: int, active: Collection[str]) -> None:
         """Updates the ledger of this host from the records. It removes the entry of each guest that is not protected or

@@ -274,6 +274,18 @@ async def a_host_shuts_down_without_its_libvirt(world):
     await runs_within(world, "g", 410, not_on=1)
 
 
+async def a_guest_obeys_a_shutdown_of_its_host_after_the_service_has_crashed(world):
+    await world.add_guest("g", 1)
+    with faults.service_stopped(world, world.hosts[2]), faults.service_stopped(world, world.hosts[3]):
+        await asyncio.sleep(10)
+        with faults.libvirt_hangs(world, world.hosts[1]):
+            world.hosts[1].stop_keeper(with_host=True)
+            await asyncio.sleep(25)
+            with faults.keeper_crashes(world, world.hosts[1]):
+                await asyncio.sleep(30)
+    await runs_within(world, "g", 410)
+
+
 async def a_damaged_record_starts_nothing_and_keeps_the_self_fencing(world):
     await world.add_guest("g", 1)
     world.records["g"] = "it is damaged"
@@ -690,6 +702,7 @@ BY_KEYS = (
     a_host_with_a_full_local_disk_reports_the_end,
     an_outdated_copy_does_not_start,
     a_host_shuts_down_without_its_libvirt,
+    a_guest_obeys_a_shutdown_of_its_host_after_the_service_has_crashed,
     an_outage_of_all_hosts_ends_no_guest,
     ports_that_return_one_by_one_end_no_guest,
     a_guest_that_its_home_defines_anew_keeps_its_checkpoints,
