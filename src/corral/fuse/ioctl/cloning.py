@@ -114,8 +114,8 @@ class Clone:
     The target appears with `keep`. Without that call, nothing remains after `close` or the end of the process."""
 
     def __init__(self, source: str | os.PathLike[str], target: str | os.PathLike[str]) -> None:
-        self._source: Final = Path(source)
-        self._target: Final = Path(target)
+        self._source: Final = source
+        self._target: Final = target
         self._has_name = self._is_finished = False
         self._files: Final = ExitStack()
         with self._explained(), ExitStack() as files:
@@ -132,7 +132,7 @@ class Clone:
         if os.path.lexists(self._target):
             raise FileExistsError
         try:
-            return os.open(self._target.parent, os.O_WRONLY | os.O_TMPFILE, mode)
+            return os.open(Path(self._target).parent, os.O_WRONLY | os.O_TMPFILE, mode)
         except OSError as error:
             if error.errno != errno.EOPNOTSUPP:  # Before Linux 6.1, FUSE has no files without a name.
                 raise
@@ -155,12 +155,18 @@ class Clone:
         when `finish` has little to do, or when further calls would not help. A later call catches up again."""
         with self._explained():
             _mark(self._writer, PREPARE)
-            return self._copy_a_byte() > 0 or not _mark(self._writer, PREPARE)
+            if self._copy_a_byte():  # The mount does not know the mark, so the kernel has copied that byte.
+                os.ftruncate(self._writer, 0)
+            return not _mark(self._writer, PREPARE)
 
     def source_status(self) -> os.stat_result:
         """Returns the attributes of the open source, whose path may name another file by now."""
         with self._explained():
             return os.fstat(self._reader)
+
+    def target_status(self) -> os.stat_result:
+        with self._explained():
+            return os.fstat(self._writer)
 
     def finish(self) -> None:
         """Gives the clone the content that the source has now."""
@@ -204,7 +210,7 @@ class Clone:
         if self._has_name:
             self._has_name = False
             with suppress(OSError):
-                self._target.unlink()
+                os.unlink(self._target)
         self._files.close()
 
     def __enter__(self) -> Self:

@@ -20,13 +20,16 @@ CHANGES_MAX: Final = 1 << 18  # Beyond so many ranges, all blocks of a file coun
 
 @final
 class ChangedRanges:
-    """The ranges of a file whose blocks or content a change of its extents has replaced."""
+    """The ranges of a file whose blocks or content a change of its extents has replaced. `weight` estimates the
+    work that they cause, as a number of small ranges."""
 
     def __init__(self) -> None:
         self.ranges: list[tuple[int, int]] = []
         self.is_full = False
+        self.weight = 0
 
     def add(self, first: int, end: int) -> None:
+        self.weight += min(1 + (end - first) // 64, 16)
         ranges = self.ranges
         if ranges and ranges[-1][1] == first:
             ranges[-1] = ranges[-1][0], end
@@ -37,7 +40,7 @@ class ChangedRanges:
 
     def take(self) -> list[tuple[int, int]]:
         taken = [(0, END)] if self.is_full else self.ranges
-        self.ranges, self.is_full = [], False
+        self.ranges, self.is_full, self.weight = [], False, 0
         return taken
 
 

@@ -36,9 +36,11 @@ from corral.gfs.space.families import done
 from corral.gfs.space.superblocks import FeatureSwitch, Superblocks
 
 CALL_HOLDS: Final = 32  # One call of `prepare_whole` holds the files so often.
-HOLD_EXTENTS: Final = 128  # In the first round, one hold does the work of so many extents.
-HOLD_DOUBLINGS: Final = 5
-RANGE_EXTENTS: Final = 16  # A changed range costs as much as so many extents.
+# The work of a hold is counted in extents that are shared together.
+HOLD_EXTENTS: Final = 128  # One hold does so much if the source has not changed since the one before.
+HOLD_EXTENTS_MAX: Final = 8192
+STEP_EXTENTS: Final = 8  # A single step costs as much. A changed range needs two.
+CHANGE_EXTENTS: Final = 8 * STEP_EXTENTS  # Each change lengthens the next hold by so much.
 
 
 @final
@@ -95,6 +97,7 @@ class Clones:
         reader, writer = self._open_whole(source, target)
         volume, original, clone = self._volume, reader.inode, writer.inode
         with await volume.changes.enter():
+            await self._empty_if_lost(writer)
             await self._hold_whole(original, clone)
             try:
                 await self._fill(original, writer, kill_suidgid)
@@ -145,9 +148,22 @@ class Clones:
 
     async def _empty(self, writer: OpenHandle) -> None:
         """Frees the blocks of an empty file, which are reserved or belong to an unfinished clone."""
-        _end_preparation(writer)
+        if writer.preparation is not None:
+            writer.preparation.end()
         await self._content.before_change(writer.inode)
         await self._content.free_behind(writer.inode, 0)
+
+    async def _empty_if_lost(self, writer: OpenHandle) -> None:
+        """Empties an unfinished clone that must begin again, before the source is held too."""
+        target, preparation = writer.inode, writer.preparation
+        if target.flags & fmt.TRUNCATING and (preparation is None or not preparation.has_target(target)):
+            await self._volume.throttle()
+            await self._volume.hold(target, EX)
+            try:
+                if target.flags & fmt.TRUNCATING and not target.size:
+                    await self._empty(writer)
+            finally:
+                self._volume.drop(target, EX)
 
     async def _begin(self, source: Inode, writer: OpenHandle) -> Preparation:
         """Until the last step, each commit shows the target as a file that is being cut to size 0 (GFS-154)."""
@@ -156,40 +172,42 @@ class Clones:
             await self._empty(writer)
             await self._content.unstuff(target)
             target.flags |= fmt.TRUNCATING
-            preparation = writer.preparation = Preparation(source, target)
+            losses = 0 if preparation is None else preparation.losses + 1
+            preparation = writer.preparation = Preparation(source, target, losses)
         return preparation
 
     async def _share_rest(self, source: Inode, writer: OpenHandle) -> None:
         target, preparation = writer.inode, await self._begin(source, writer)
         preparation.next_round(extents_of(source))
-        _end_preparation(writer)
+        preparation.end()
+        writer.preparation = None
         for first, end in preparation.ranges:
-            await self._catch_up(source, target, first, end)
+            await self._catch_up(source, target, first, end, END)
         target.flags &= ~fmt.TRUNCATING
         target.size = source.size
 
-    async def _catch_up(self, source: Inode, target: Inode, block: int, end: int) -> None:
+    async def _catch_up(self, source: Inode, target: Inode, block: int, end: int, budget: int) -> tuple[int, int]:
         """Gives the target the source's written blocks among [block, end), and no others. Two files have the same
-        content wherever they have the same block."""
+        content wherever they have the same block. Returns how far it has come, and what is left of the budget."""
         volume, blocks, ours, theirs = self._volume, _blocks_of(source), extents_of(target), extents_of(source)
-        while block < end:
+        while block < end and budget > 0:
             await volume.walk_to(ours, block)
             logical, physical, count, _ = ours.find(block)
-            upto = min(end, logical + count, blocks if block < blocks else END)
-            if not physical:
-                if block < blocks:
-                    upto = await self._step(source, 0, target, block * BLOCK, upto * BLOCK) // BLOCK
-                block = upto
-                continue
-            is_same = False
+            upto, start, place, length, written = min(end, logical + count), block, 0, END, False
             if block < blocks:
                 await volume.load_extents(theirs, block, block + 1)
                 start, place, length, written = theirs.find(block)
-                upto, is_same = min(upto, start + length), written and place - start == physical - logical
-            if is_same:
-                block = upto
+                upto = min(upto, blocks)
+            alike = min(upto, start + length)
+            if not physical and written:
+                budget -= STEP_EXTENTS + (theirs.leaf_of(block).count if alike < upto else 0)
+                block = await self._step(source, 0, target, block * BLOCK, upto * BLOCK) // BLOCK
+            elif not physical or (written and place - start == physical - logical):
+                block, budget = alike, budget - 1
             else:
-                await self._content.sharing.punch(target, block, upto)
+                await self._content.sharing.punch(target, block, alike)
+                budget -= STEP_EXTENTS
+        return block, budget
 
     async def _copy_all(self, source: Inode, target: Inode) -> None:
         volume, size, blocks = self._volume, source.size, (source.size + BLOCK - 1) // BLOCK
@@ -227,6 +245,7 @@ class Clones:
             return True
         for _ in range(CALL_HOLDS):
             with await self._volume.changes.enter():
+                await self._empty_if_lost(writer)
                 if await self._prepare(reader.inode, writer):
                     return True
         return False
@@ -250,29 +269,25 @@ class Clones:
             exclusion.leave()
 
     async def _prepare_held(self, source: Inode, writer: OpenHandle, exclusion: Exclusion) -> bool | BlockRange:
-        """Returns the result of `_prepare`, or the range of a transfer that must end first. Each round makes the holds
-        longer, so that the writers of the source get fewer turns, and cannot stay ahead."""
+        """Returns the result of `_prepare`, or the range of a transfer that must end first. A hold does four times the
+        work that the writers of the source have caused since the last one, so they cannot stay ahead."""
         _refuse_unfit_or_filled(source, writer.inode)
         if not self._has_enough(source):
             return True
         volume, extents, preparation = self._volume, extents_of(source), await self._begin(source, writer)
         if source.data is not None:
             await volume.data.write_clean(source.data)
-        if source.grant is not None and not source.grant.is_active:
-            await volume.grants.withdraw(source.number)
-        if not preparation.ranges:
-            preparation.next_round(extents)
-        preparation.watch(extents, _blocks_of(source))
-        ranges, budget = preparation.ranges, HOLD_EXTENTS << min(preparation.rounds, HOLD_DOUBLINGS)
+        changes = preparation.begin_hold(extents, _blocks_of(source))
+        ranges, budget = preparation.ranges, min(HOLD_EXTENTS + CHANGE_EXTENTS * changes, HOLD_EXTENTS_MAX)
         while ranges and budget > 0:
             first, end = ranges[-1]
             await volume.walk_to(extents, first)
+            if source.grant is not None and not source.grant.is_active:  # That can happen without the glock.
+                await volume.grants.withdraw(source.number)
             grant = source.grant if source.grant is not None and source.grant.is_active else None
             if (busy := exclusion.take(grant, first, min(end, extents.leaf_end(first)))) is not None:
                 return busy
-            upto = exclusion.entry.end
-            budget -= RANGE_EXTENTS + min(upto - first, extents.leaf_of(first).count) * (upto < end)
-            await self._catch_up(source, writer.inode, first, upto)
+            upto, budget = await self._catch_up(source, writer.inode, first, exclusion.entry.end, budget)
             exclusion.leave()
             ranges[-1:] = [(upto, end)] if upto < end else []
         return preparation.is_ready
@@ -497,12 +512,6 @@ class Clones:
 
 def _blocks_of(inode: Inode) -> int:
     return (inode.size + BLOCK - 1) // BLOCK
-
-
-def _end_preparation(writer: OpenHandle) -> None:
-    if writer.preparation is not None:
-        writer.preparation.end()
-        writer.preparation = None
 
 
 def _refuse_unfit_or_filled(source: Inode, target: Inode) -> None:

@@ -489,7 +489,11 @@ class Direct:
 
 def _enter(grant: Grant, piece: Piece, *, is_exclusive: bool) -> BlockRange | None:
     """Enters the range of a piece, or returns a range for which it must wait first. An exclusive range stays in the
-    table while it waits, so that later requests cannot keep it waiting. Under one grant, a piece only shrinks."""
+    table while it waits, so that later requests cannot keep it waiting. A piece can have grown meanwhile, because a
+    prepared clone merges shared extents."""
+    if piece.grant is not None and (piece.first < piece.entry.first or piece.end > piece.entry.end):
+        grant.leave(piece.entry)
+        piece.grant = None
     if piece.grant is None:
         other = grant.excluding(piece.first, piece.end)
         if other is not None:

@@ -16,37 +16,49 @@ from corral.gfs.disk.extentnode import END
 
 FEW: Final = 32  # The last hold can do so many ranges, which take a few milliseconds.
 ROUNDS: Final = 24  # After so many rounds the last hold does the rest, however much that is.
-LOSSES: Final = 3  # It also does if another node has taken the source so often.
+LOSSES: Final = 3  # It also does if another node has taken one of the files so often.
 
 
 @final
 class Preparation:
-    """The state of one open target. `ranges` has the blocks that this round must still compare, the next ones last."""
+    """The state of one open target. `ranges` has the blocks that this round must still compare, the next ones last.
+    `losses` counts how often it had to begin again."""
 
-    def __init__(self, source: Inode, target: Inode) -> None:
+    def __init__(self, source: Inode, target: Inode, losses: int) -> None:
         self.ranges: list[tuple[int, int]] = [(0, END)]
         self.rounds = 0
+        self.losses = losses
         self._source: Final = source
         self._version: Final = target.content_version
         self._watched: ExtentTree | None = None
         self._changed: Final = ChangedRanges()
-        self._losses = 0
+        self._weight = 0  # The changes had this weight at the last hold.
         self._tail = END  # A step has taken the blocks from here on for lying behind the end of the source.
 
+    def has_target(self, target: Inode) -> bool:
+        """Returns whether nothing else has changed the target, and no other node has had it."""
+        return target.content_version == self._version
+
     def fits(self, source: Inode, target: Inode) -> bool:
-        """Returns whether nothing else has changed the target, and both files can still share blocks."""
+        """Returns whether it can go on with these files."""
         have_families = source.family and target.family
         is_related = not have_families or source.family_formal == target.family_formal
-        return source is self._source and target.content_version == self._version and is_related
+        return source is self._source and self.has_target(target) and is_related
 
-    def watch(self, extents: ExtentTree, blocks: int) -> None:
-        """Begins a hold that is not the last one. The source has these extents and so many blocks."""
+    def begin_hold(self, extents: ExtentTree, blocks: int) -> int:
+        """Begins a hold that is not the last one, and returns the weight of the changes since the one before. The
+        source has these extents and so many blocks."""
+        weight = self._changed.weight - self._weight
+        if not self.ranges:
+            self.next_round(extents)
         self._tail = min(self._tail, blocks)
         if extents is not self._watched:
-            self._losses += self._watched is not None
+            self.losses += self._watched is not None
             self.end()
             self._watched, self.ranges = extents, [(0, END)]
             extents.watchers += (self._changed,)
+        self._weight = self._changed.weight
+        return weight
 
     def next_round(self, extents: ExtentTree) -> None:
         """Adds the ranges that may have changed since the last round. A file can grow without a change of its extents,
@@ -61,8 +73,8 @@ class Preparation:
     @property
     def is_ready(self) -> bool:
         """Returns whether the last hold should come next."""
-        is_small = not self._changed.is_full and len(self._changed.ranges) <= FEW
-        return self._losses >= LOSSES or (not self.ranges and (is_small or self.rounds >= ROUNDS))
+        is_small = not self._changed.is_full and self._changed.weight <= FEW
+        return self.losses >= LOSSES or (not self.ranges and (is_small or self.rounds >= ROUNDS))
 
     def end(self) -> None:
         if (extents := self._watched) is not None:

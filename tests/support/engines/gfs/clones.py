@@ -220,11 +220,19 @@ class Opened:
                 if error.errno != ENOSPC or not self.play.is_full:
                     raise
 
+        async def read():
+            """The checks of the pump judge these reads, which the writes must wait for."""
+            for _ in range(self.rng.randrange(12)):
+                offset, length = self.range(aligned=True)
+                if await self.pump.call(p.READ, source.handle, offset, length) is PASSED_ON:
+                    await self.filesystem.read(source.ino, source.handle, offset, length)
+
         for _ in range(self.rng.choice([1, 2, 3])):
-            task = self.filesystem.volume.world.spawn(prepare(), "prepare a clone")
+            tasks = [self.filesystem.volume.world.spawn(each(), each.__name__) for each in (prepare, read)]
             for _ in range(self.rng.randrange(5)):
                 await self.rng.choice([write, write, write, source.truncate, source.fallocate, source.sync])()
-            await task
+            for task in tasks:
+                await task
         await self.compare()
         if self.rng.random() < 0.8:
             await self.clone_whole(source)

@@ -5,10 +5,12 @@ from random import Random
 import pytest
 
 from corral.api.gfs import FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, FALLOC_ZERO_RANGE, O_DIRECT, O_RDONLY, O_RDWR
+from corral.fuse import protocol as p
 from corral.gfs.disk import extent, extentmap
 from corral.gfs.disk.extent import ExtentTree
 from corral.gfs.ops import clones, preparation
 from corral.gfs.ops.clones import Clones
+from tests.support.engines.direct_pump import PASSED_ON, SimulatedPump
 from tests.support.gfs.aged import fallocate
 from tests.support.gfs.clones import MIB, clone_whole, free, inode_of
 from tests.support.gfs.mounted import Mounted
@@ -69,8 +71,8 @@ def steps_of(monkeypatch):
     return steps
 
 
-def hand_over(guest):
-    inode = inode_of(guest.m, "image")
+def hand_over(guest, name="image"):
+    inode = inode_of(guest.m, name)
     guest.m.volume.locks.give_up(inode.glock)
     guest.m.world.settle()
     assert not inode.loaded
@@ -133,6 +135,70 @@ def test_too_many_changes_count_as_a_change_of_everything(monkeypatch):
     for block in range(0, 40, 4):
         guest.m.run(guest.write(block, b"B" * BLOCK))
     guest.finish()
+
+
+@pytest.mark.parametrize("name", ["image", "clone"])
+def test_a_preparation_ends_although_another_node_takes_a_file_again_and_again(name):
+    guest = Guest()
+    for _ in range(preparation.LOSSES):
+        assert not guest.m.run(guest.m.fs.prepare_whole(guest.reader, guest.writer))
+        hand_over(guest, name)
+    assert guest.m.run(guest.m.fs.prepare_whole(guest.reader, guest.writer))
+    guest.finish()
+
+
+def test_a_long_sequential_change_is_no_small_rest_and_no_single_hold(monkeypatch):
+    guest = Guest()
+    guest.prepare()
+    for block in range(0, BLOCKS, 8):
+        guest.m.run(guest.write(block, b"B" * 8 * BLOCK))
+    assert not guest.m.fs.content.handles.get(guest.writer).preparation.is_ready
+    monkeypatch.setattr(clones, "HOLD_EXTENTS_MAX", 80)
+    assert not guest.m.run(guest.m.fs.prepare_whole(guest.reader, guest.writer))
+    guest.finish()
+
+
+def test_a_waiting_copy_whose_extent_has_grown_revokes_all_its_blocks():
+    """A step merges the extent of the copy with its neighbour, which the threads then get."""
+
+    async def request(opcode, block, data=None):
+        if (result := await pump.call(opcode, image, block * BLOCK, len(data or b"") or BLOCK, data)) is not PASSED_ON:
+            return result
+        if data is None:
+            return b"".join(await m.fs.read(0, image, block * BLOCK, BLOCK))
+        return await m.fs.write(0, image, block * BLOCK, data, append=False, from_cache=False, kill_suidgid=False)
+
+    async def slow_read(offset, length):
+        if (offset, length) == (slow * BLOCK, BLOCK):
+            await answered
+        return await read(offset, length)
+
+    def begin(*arguments):
+        m.world.spawn(request(*arguments), "guest")
+        m.run(m.world.sleep_until(m.world.now() + 5000))
+
+    def prepare():
+        while not m.run(m.fs.prepare_whole(reader, writer)):
+            pass
+
+    m = Mounted(8192)
+    for name in ("image", "clone"):
+        m.touch(name)
+    m.truncate("image", 4 * MIB)
+    image, reader, writer = m.open("image", O_RDWR | O_DIRECT)[1], m.open("image", O_RDONLY)[1], m.open("clone")[1]
+    pump, read, answered = SimulatedPump(m.world, m.fs, threads=True), m.disk.read, m.world.future()
+    m.run(request(p.WRITE, 0, b"A" * 4 * BLOCK))
+    prepare()
+    m.run(request(p.WRITE, 4, b"B" * 4 * BLOCK))
+    slow, m.disk.read = inode_of(m, "image").extents.find(0)[1] + 1, slow_read
+    begin(p.READ, 1)
+    begin(p.WRITE, 2, b"C" * BLOCK)
+    prepare()
+    m.run(request(p.READ, 5))
+    answered.set_result(None)
+    m.run(m.world.sleep_until(m.world.now() + 5000))
+    m.run(request(p.WRITE, 7, b"D" * 2 * BLOCK))
+    assert m.run(request(p.READ, 7))[:1] == b"D", "FUSE-40"
 
 
 def test_a_file_without_a_writer_on_this_node_is_left_to_one_hold(monkeypatch):
