@@ -13,7 +13,6 @@ import re
 import signal
 import sys
 import time
-from contextlib import suppress
 from pathlib import Path
 
 from corral.guests import rules
@@ -50,6 +49,16 @@ def start_and_read(hosts, byte):
 def listed(hosts):
     hosts.pace()
     return {each["name"]: each for each in json.loads(hosts.corral("snapshot", "list", "--json", NAME))["snapshots"]}
+
+
+def succeeds(hosts, *words):
+    """A service may just work on the snapshots of the guest."""
+    try:
+        return hosts.corral("snapshot", *words)
+    except Failed as error:
+        if "try again" not in str(error):
+            raise
+    return None
 
 
 def disks(hosts):
@@ -114,10 +123,6 @@ def the_schedule_outlasts_the_host(hosts):
     def automatic():
         return {name for name, each in listed(hosts).items() if each["is_automatic"]}
 
-    def is_made():
-        with suppress(Failed):  # The last scheduled snapshot may still be under way.
-            return hosts.corral("snapshot", "create", NAME, "four")
-
     hosts.corral("snapshot", "schedule", NAME, "--every", "10s", "--keep", "last=2")
     earlier = until("a scheduled snapshot", automatic)
     hosts.kill(old := host_of(hosts))
@@ -127,16 +132,17 @@ def the_schedule_outlasts_the_host(hosts):
     assert "one" in listed(hosts), "SNAP-4"
     assert "no schedule" in hosts.corral("snapshot", "schedule", NAME, "--off")
     write(hosts, 4)
-    until("a snapshot by hand", is_made)
+    until("a snapshot by hand", lambda: succeeds(hosts, "create", NAME, "four"))
 
 
 def another_host_completes_a_restore(hosts):
     """This process stands for a service that dies after it has replaced the first disk."""
 
-    async def announce():
+    async def announce(**more):
+        intent = Restoring("id", ("data", "more"), **more)
         store = Store()
         store.mountpoint = str(hosts.datastore(1))
-        await store.decide(lambda records: rules.restoring(records.guests[uuid], Restoring("id", ("data", "more"))))
+        await store.decide(lambda records: rules.restoring(records.guests[uuid], intent))
 
     write(hosts, 5)
     uuid = hosts.virsh(home := host_of(hosts), "domuuid", NAME)
@@ -149,13 +155,19 @@ def another_host_completes_a_restore(hosts):
     restoring.stage(subject, manifest, places, "id", check=lambda: None, definition=manifest.definition)
     (first := subject.original(manifest.items[0].path)).with_name(f"{restoring.HIDDEN}id-0").rename(first)
     refused(hosts.virsh, home, "start", NAME, match="being restored")
-    refused(hosts.corral, "guest", "start", "--timeout=6", NAME, match="being restored")
+    refused(hosts.corral, "guest", "start", "--timeout=1", NAME, match="the guest")
+    until("the reason for the wait", lambda: "being restored" in hosts.wait_for(NAME, "waiting").why)
     subject.unlock()
     start_and_read(hosts, 4)
+    hosts.corral("guest", "stop", "--force", NAME)
+    asyncio.run(announce(is_replacing=True))  # Its note is lost.
+    until("the report of that", lambda: "restore a snapshot again" in health(hosts))
+    until("another restore", lambda: succeeds(hosts, "restore", NAME, "one"))
+    start_and_read(hosts, 1)
 
 
 def snapshots_outlast_the_protection(hosts):
-    assert "GUEST_" not in health(hosts)
+    until("the end of all warnings", lambda: "GUEST_" not in health(hosts))
     hosts.corral("guest", "unprotect", NAME)
     for name in listed(hosts):
         hosts.corral("snapshot", "delete", "--yes", NAME, name)

@@ -93,7 +93,7 @@ def _subject(name: str, mounts: dict[str, str]) -> Subject:
 def _opened(socket: str, name: str) -> Iterator[Subject]:
     """SIGTERM and SIGHUP end the command as an error does, so that --after still runs."""
     mounts = _mounts(socket)
-    for number in (signal.SIGTERM, signal.SIGHUP):
+    for number in directories.SIGNALS:
         signal.signal(number, signal.default_int_handler)
     try:
         subject = _subject(name, mounts)
@@ -213,7 +213,7 @@ def list_snapshots(socket: str, subject: str | None, *, quick: bool, as_json: bo
     with _opened(socket, subject) as found:
         snapshots, damaged = found.listing()
         described = [_described(found, each, counts=not quick) for each in snapshots]
-        is_interrupted = restoring.pending(found) is not None
+        is_interrupted = bool(restoring.notes(found))
     if as_json:
         print_json({"snapshots": described, "damaged": damaged, "is_being_restored": is_interrupted})
         return

@@ -158,8 +158,9 @@ class Hypervisor:
 
     @contextmanager
     def domain(self, uuid: str) -> Iterator[Any]:
-        """Gives blocking code a guest of libvirt-python."""
-        with self._connected() as connection:
+        """Gives blocking code a guest of libvirt-python. It has a connection of its own, because libvirt serves only
+        five calls of one at a time, and a guest agent may be slow."""
+        with self._connected(), closing(self.libvirt.open(self._uri)) as connection:
             yield connection.lookupByUUIDString(uuid)
 
     def _connect(self) -> None:

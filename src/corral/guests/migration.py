@@ -17,6 +17,7 @@ from corral.guests.records import UNREACHED, Copy, Guest, Host, Records, Wanted
 from corral.guests.service import SETTLE_S, Service
 
 DRAIN_S: Final = 120  # A drained host takes no guests for so long, which is enough to put it on standby.
+THAW_S: Final = 60  # A migration waits so long for the end of a snapshot.
 SHUTDOWN_S: Final = 120  # Migrations leave this time to the guests that must shut down, or half of the whole time.
 TARGETS_MAX: Final = 3  # A guest tries so many destinations.
 
@@ -43,9 +44,10 @@ class Mover:
             raise ClusterError(f"{guest.definition.obstacle}; remove that cause first")
         deadline, errors = service.machine.clock() + seconds, dict[int, str]()
         with self._migrating(guest.uuid):
+            limit = min(deadline, service.machine.clock() + THAW_S)
             while guest.uuid in service.pausing:  # It would arrive paused or frozen, and stay so.
-                if service.machine.clock() >= deadline:
-                    raise ClusterError("it is still frozen or paused for a snapshot; see `corral health`")
+                if service.machine.clock() >= limit:
+                    raise ClusterError("it may still be frozen or paused for a snapshot; see `corral health`")
                 await asyncio.sleep(0.1)
             target = await self._reserve(guest.uuid, node, errors)
             await self._prepare(guest, self._origin(guest) if returns else node * (node == guest.returns_to))

@@ -15,6 +15,11 @@ EVERY_MIN: Final = 10  # These two limit the seconds between scheduled snapshots
 EVERY_MAX: Final = 366 * 86400
 
 
+def sendable(text: str) -> str:
+    """Escapes the bytes of a path that are no UTF-8, which JSON cannot carry."""
+    return text.encode(errors="backslashreplace").decode()
+
+
 def needs_watchdog(proofs: Collection[str]) -> bool:
     """Returns whether any fence method of a host would leave its guests running. `proofs` has the kind of proof that
     each method gives."""
@@ -127,10 +132,12 @@ class Schedule(msgspec.Struct, frozen=True):
 
 
 class Restoring(msgspec.Struct, frozen=True):
-    """The intent to restore a snapshot whose files are on these datastores."""
+    """The intent to restore a snapshot whose files are on these datastores. With `is_replacing`, some files of the
+    guest may have been replaced, so only a complete restore ends the intent."""
 
     id: str
     datastores: tuple[str, ...]
+    is_replacing: bool = False
 
 
 class Guest(msgspec.Struct, frozen=True):

@@ -12,7 +12,7 @@ from corral import ClusterError
 from corral.guests import definition as definitions
 from corral.guests import rules
 from corral.guests.migration import Mover
-from corral.guests.records import Copy, Definition, End, Guest, Schedule, Wanted
+from corral.guests.records import Copy, Definition, End, Guest, Schedule, Wanted, sendable
 from corral.guests.service import Service
 from corral.guests.snapshots import retention
 from corral.guests.snapshots.guests import GuestSnapshots
@@ -93,9 +93,9 @@ class Requests:
         except msgspec.DecodeError:
             reply = Reply(error="the service does not know this request; restart it after an upgrade")
         except ClusterError as error:
-            reply = Reply(error=str(error))
+            reply = Reply(error=sendable(str(error)))
         except OSError as error:
-            reply = Reply(error=f"a datastore fails on {self._service.label(self._service.me.node)}: {error}")
+            reply = Reply(error=sendable(f"a datastore fails on {self._service.label(self._service.me.node)}: {error}"))
         return msgspec.json.encode(reply)
 
     async def _guest(self, name: str) -> Guest:

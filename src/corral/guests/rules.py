@@ -172,7 +172,10 @@ def stopped(guest: Guest) -> Guest:
 
 
 def restoring(guest: Guest, intent: Restoring) -> Guest:
-    """Returns the record of a stopped guest with the intent to restore it. Raises ClusterError."""
+    """Returns the record of a stopped guest with the intent to restore it, also in place of a restore that cannot be
+    completed. Raises ClusterError."""
+    if guest.restoring and guest.restoring.is_replacing:
+        return replace(guest, restoring=replace(intent, is_replacing=True))
     if guest.runners or guest.starter or guest.wanted is Wanted.ON:
         raise ClusterError("it runs, or is about to start; stop it first with `corral guest stop`")
     if guest.restoring:

@@ -64,7 +64,7 @@ async def _wait(event: asyncio.Event, seconds: float) -> None:
 class Service:
     """Restarts protected guests, together with the services of the other hosts. `starting` has the guests that it is
     starting now, and `incoming` has the time at which libvirt has announced each migration to this host. After a drain,
-    the host takes no guests until the time `drains_until`. The guests in `pausing` are frozen or paused for a
+    the host takes no guests until the time `drains_until`. The guests in `pausing` may be frozen or paused for a
     snapshot."""
 
     def __init__(
@@ -92,7 +92,7 @@ class Service:
         self._off: dict[int, int] = {}
         self._fencing: set[int] = set()
         self.starting: set[str] = set()
-        self.pausing: Final[set[str]] = set()
+        self.pausing: set[str] = set()
         self.snapshot_findings: tuple[Finding, ...] = ()
         self.incoming: Final[dict[str, float]] = {}
         self._error = NOT_READ

@@ -116,7 +116,8 @@ def test_the_commands_surround_the_last_step_and_a_failure_leaves_no_snapshot(im
     assert Path(images.listed()["good"]["files"][str(images.path(2) / "small")]).read_bytes() == b"2"
     assert "--before has failed" in images.refused("create", "--before", "false", "--after", f"touch {mark}")
     mark.unlink()
-    images.refused("create", "--before", "kill $PPID; sleep 5", "--after", f"touch {mark}")
+    late = f"(sleep 1; rm {mark}) & kill $PPID; wait"
+    images.refused("create", "--before", late, "--after", f"kill $PPID; touch {mark}; sleep 2")
     assert mark.exists()
     assert "--after has failed" in images.refused("create", "--after", "false")
     assert [*images.listed()] == ["good"]
@@ -150,6 +151,33 @@ def test_a_damaged_manifest_keeps_its_files_until_it_is_deleted(images):
     assert len(os.listdir(path.parent)) == 5
     images.run("delete", "--yes", identity)
     assert len(os.listdir(path.parent)) == 3
+
+
+def test_no_link_of_a_user_leads_to_other_files(images, monkeypatch):
+    def redirect():
+        (images.path() / "below").rename(images.path() / "moved")
+        (images.path() / "below").symlink_to(other.path())
+
+    def clone(*paths):
+        if "below" in str(paths[1]):
+            redirect()
+        return corral.Clone(*paths)
+
+    (images.path() / "below/deep").mkdir()
+    (images.path() / "below/deep/file").touch()
+    other, subject = Images(images.mounted), images.subject()
+    before = sorted(other.path().rglob("*"))
+    os.setxattr(images.path() / "small", b"user.\xe9", b"")
+    directories.create(subject, "first", None, "", "")
+    monkeypatch.setattr(restoring, "Clone", clone)
+    with pytest.raises(corral.ClusterError, match="is a link or a file"):
+        directories.restore(subject, "first", lambda _: None)
+    assert sorted(other.path().rglob("*")) == before
+    (images.path() / "link").symlink_to(other.path() / "small")
+    for path, error in (("below/small", corral.ClusterError), ("link", OSError)):
+        with pytest.raises(error):
+            Draft(subject, sources := [draft.Source(path, "home")], "", None).prepare(sources)
+    subject.unlock()
 
 
 def is_killed_at(step, work):
@@ -238,5 +266,5 @@ def test_a_restore_is_killed_at_each_step(images):
 
 @caught_by("SNAP-2", test_a_restore_is_killed_at_each_step)
 def test_plant_an_interrupted_restore_is_dropped(monkeypatch):
-    begun = "restore.inodes is None or not _hidden(subject, restore, 0).exists()"
+    begun = "restore.inodes is None or not subject.original(_hidden(restore, 0)).exists()"
     source.rewrite(monkeypatch, restoring, "complete", "restore.inodes is None", begun)

@@ -167,11 +167,12 @@ def test_a_restore_replaces_only_the_files_that_the_guest_alone_writes(tmp_path,
     definition = definitions.parse(domain_xml(*(images / name for name in written)))
     manifest = made(MONDAY, items=tuple(items), definition=definition)
     present = [Source(f"data/{name}", "data", name != "below.qcow2") for name in written]
-    places = files.new_places(manifest, present, [definitions.parse(domain_xml(mountpoint / "foreign.raw"))], "new")
-    names = ["own.raw", "deleted.raw", "foreign.new.raw", "below.new.qcow2", "changed.new", "middle.new"]
+    (mountpoint / "link").symlink_to("foreign.raw")
+    places = files.new_places(manifest, present, [definitions.parse(domain_xml(mountpoint / "link"))], "new")
+    names = ["own.raw", "deleted.raw", "foreign.new-2.raw", "below.new-3.qcow2", "changed.new-4", "middle.new-5"]
     assert [*places.values()] == [f"data/{name}" for name in names], "SNAP-3"
-    disks = files.restored(manifest, guestfiles.new_names(manifest, places)).disks.values()
-    assert [*disks] == [str(images / name) for name in names[:4]]
+    new = files.restored(manifest, guestfiles.new_names(manifest, places), "renamed")
+    assert (new.name, [*new.disks.values()]) == ("renamed", [str(images / name) for name in names[:4]])
     with pytest.raises(ClusterError, match="the snapshot lacks"):
         files.new_places(replace(manifest, items=tuple(items[1:])), present, (), "new")
 
@@ -181,6 +182,10 @@ def test_a_file_behind_a_bind_mount_has_its_path_within_the_datastore(tmp_path, 
     monkeypatch.setattr(hook, "mount_table", lambda: {str(tmp_path): ("0:99", "/images")})
     files = GuestFiles(Subject("guest", {}), {str(tmp_path): "data"})
     assert files.sources(definitions.parse(domain_xml(tmp_path / "disk")))[0][:2] == ("data/images/disk", "data")
+    (tmp_path / "link").symlink_to("disk")
+    monkeypatch.setattr(os, "geteuid", lambda: os.getuid() + 1)
+    with pytest.raises(ClusterError, match="does not belong to root"):
+        files.sources(definitions.parse(domain_xml(tmp_path / "link")))
 
 
 @caught_by("SNAP-3", test_a_restore_replaces_only_the_files_that_the_guest_alone_writes)
@@ -192,8 +197,7 @@ def test_plant_a_restore_replaces_each_present_file(monkeypatch):
 
 
 class LibvirtError(Exception):
-    def get_error_code(self):
-        return self.args[0]
+    pass
 
 
 class Domain:
@@ -202,7 +206,7 @@ class Domain:
     def __init__(self):
         self.status, self.is_frozen, self.hangs, self.writes = [1, 1], False, False, 0
         self.libvirt = SimpleNamespace(
-            VIR_DOMAIN_RUNNING=1, VIR_DOMAIN_PAUSED=3, VIR_DOMAIN_PAUSED_USER=1, VIR_ERR_INTERNAL_ERROR=1,
+            VIR_DOMAIN_RUNNING=1, VIR_DOMAIN_PAUSED=3, VIR_DOMAIN_PAUSED_USER=1,
             VIR_DOMAIN_JOB_OPERATION_MIGRATION_OUT=5, VIR_DOMAIN_AGENT_RESPONSE_TIMEOUT_BLOCK=-2,
             libvirtError=LibvirtError,
         )  # fmt: skip
@@ -227,13 +231,13 @@ class Domain:
 
     def _ask(self, freezes):
         if self.status[0] != 1:
-            raise LibvirtError(55, "domain is not running")
+            raise LibvirtError("domain is not running")
         if freezes and self.is_frozen:
-            raise LibvirtError(1, "unable to execute QEMU agent command 'guest-fsfreeze-freeze'")
+            raise LibvirtError("unable to execute QEMU agent command 'guest-fsfreeze-freeze'")
         count = int(self.is_frozen != freezes)
         self.is_frozen = freezes or self.hangs  # An agent that answers too late has still done the work.
         if self.hangs:
-            raise LibvirtError(86, "Guest agent is not responding")
+            raise LibvirtError("Guest agent is not responding")
         return count
 
 

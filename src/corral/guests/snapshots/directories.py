@@ -2,9 +2,10 @@
 
 import hashlib
 import os
+import signal
 import subprocess
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Final
 
@@ -16,6 +17,7 @@ from corral.guests.snapshots.subject import Subject
 
 COMMAND_S: Final = 300
 CATCH_UP_S: Final = 1
+SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 INTERRUPTED: Final = "a restore of it was interrupted; repeat `corral snapshot restore`"
 
 
@@ -29,7 +31,7 @@ def subject_of(path: str, mounts: Mapping[str, str]) -> Subject:
     if (relative := base.relative_to(mountpoint)).parts[:1] in ((), (hook.SNAPSHOTS,), (hook.DIRECTORY,)):
         raise ClusterError(f"{path} is a whole datastore, or belongs to corral; name a directory of images")
     key = f"directory-{hashlib.sha256(os.fsencode(relative)).hexdigest()[:32]}"
-    return Subject(key, {datastore: mountpoint}, base)
+    return Subject(key, {datastore: mountpoint}, relative)
 
 
 def _sources(subject: Subject) -> list[Source]:
@@ -44,18 +46,31 @@ def _sources(subject: Subject) -> list[Source]:
                     found.append(Source(os.path.relpath(entry.path, subject.original()), datastore))
                 if len(found) > FILES_MAX:
                     raise ClusterError(f"it has more than {FILES_MAX} files; name the directory of one guest")
-    if odd := [each.path for each in found if not str(subject.original(each.path)).isprintable()]:
-        raise ClusterError(f"the path of {odd[0]!r} is no printable UTF-8; rename it")
     return sorted(found)
 
 
 def _run(option: str, command: str) -> None:
-    try:
-        status = subprocess.run(command, shell=True, stdout=2, timeout=COMMAND_S, check=False).returncode
-    except subprocess.TimeoutExpired:
-        raise ClusterError(f"the command of {option} has not ended in {COMMAND_S} s") from None
+    """A command that is interrupted or late ends with all its children, so none of them acts after the next one."""
+    with subprocess.Popen(command, shell=True, stdout=2, start_new_session=True) as shell:
+        try:
+            status = shell.wait(COMMAND_S)
+        except subprocess.TimeoutExpired:
+            raise ClusterError(f"the command of {option} has not ended in {COMMAND_S} s") from None
+        finally:
+            if shell.returncode is None:
+                os.killpg(shell.pid, signal.SIGKILL)
     if status:
         raise ClusterError(f"the command of {option} has failed with the status {status}")
+
+
+def _run_after(command: str) -> None:
+    """No signal ends this command, because it probably continues a guest."""
+    handlers = {number: signal.signal(number, lambda *_: None) for number in SIGNALS}
+    try:
+        _run("--after", command)
+    finally:
+        for number, handler in handlers.items():
+            signal.signal(number, handler)
 
 
 def _take(subject: Subject, name: str, rule: retention.Rule | None, before: str = "", after: str = "") -> list[str]:
@@ -68,7 +83,7 @@ def _take(subject: Subject, name: str, rule: retention.Rule | None, before: str 
             draft.finish(_sources(subject))
         finally:
             if after:
-                _run("--after", after)
+                _run_after(after)
         (mountpoint,) = subject.mounts.values()
         return draft.commit(str(subject.original().relative_to(mountpoint)), "commands" if before else "each file")
 
@@ -79,7 +94,7 @@ def create(subject: Subject, name: str, rule: retention.Rule | None, before: str
     if not subject.original().is_dir():
         raise ClusterError("it is no directory")
     subject.lock(subject.mounts)
-    if restoring.pending(subject):
+    if restoring.notes(subject):
         raise ClusterError(INTERRUPTED)
     return _take(subject, name, rule, before, after)
 
@@ -93,11 +108,12 @@ def restore(subject: Subject, name: str, require_unused: Callable[[Sequence[Path
 
     subject.lock(subject.mounts)
     manifest, lines = subject.find(name), []
-    if interrupted := restoring.pending(subject):
-        check(interrupted[1].paths)
-        if restoring.complete(subject):
-            lines.append(f"the interrupted restore of {interrupted[1].snapshot} is completed")
-            restoring.forget(subject)
+    with suppress(restoring.Unfinishable):
+        if interrupted := restoring.pending(subject):
+            check(interrupted.paths)
+            if restoring.complete(subject):
+                lines.append(f"the interrupted restore of {interrupted.snapshot} is completed")
+    restoring.forget(subject)
     check(paths := [item.path for item in manifest.items])
     if not subject.original().is_dir():
         raise ClusterError("it is no directory any more; make it again, with its owner and its permissions")

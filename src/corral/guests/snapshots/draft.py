@@ -14,7 +14,7 @@ from corral import Clone, ClusterError
 from corral.guests.records import Definition
 from corral.guests.snapshots import retention
 from corral.guests.snapshots.manifest import Consistency, Item, Manifest, Owner, check_name, encode
-from corral.guests.snapshots.subject import IMMUTABLE, Subject, opened, set_flags, sync, write_durably
+from corral.guests.snapshots.subject import IMMUTABLE, Pinned, Subject, opened, set_flags, sync, write_durably
 
 FILES_MAX: Final = 256  # Each file needs two descriptors until the snapshot is complete.
 FREE_MIN: Final = 0.1  # No automatic snapshot is made on a datastore of which less is free.
@@ -31,10 +31,11 @@ class Source(NamedTuple):
     named: str = ""
 
 
-def _owner_of(path: Path, status: os.stat_result) -> Owner:
-    xattrs = {}
+def _owner_of(descriptor: int) -> Owner:
+    status, xattrs = os.fstat(descriptor), {}
     with suppress(OSError):  # A filesystem of an earlier version has none.
-        xattrs = {name: os.getxattr(path, name) for name in os.listxattr(path) if name.startswith(XATTRS)}
+        names = (name for name in os.listxattr(descriptor) if name.startswith(XATTRS) and name.isprintable())
+        xattrs = {name: os.getxattr(descriptor, name) for name in names}
     return Owner(status.st_uid, status.st_gid, stat.S_IMODE(status.st_mode), xattrs)
 
 
@@ -63,6 +64,7 @@ class Draft:
         self._main: Final = sources[0].datastore
         self._clones: Final[dict[Source, Clone]] = {}
         self._finished: Final[dict[Source, os.stat_result]] = {}
+        self._owners: Final[dict[Source, Owner]] = {}
         self._time = 0.0
 
     def _target(self, source: Source) -> Path:
@@ -74,13 +76,21 @@ class Draft:
             raise ClusterError(f"it has {len(sources)} files, and a snapshot can have {FILES_MAX}")
         if not {each.datastore for each in sources}.issubset(self._subject.locked):
             raise ClusterError("its files have just changed; try again")
+        if odd := [text for each in sources for text in (each.path, each.named) if not text.isprintable()]:
+            raise ClusterError(f"the path {odd[0]!a} is no printable UTF-8; rename that file")
         for source, clone in list(self._clones.items()):
-            if source not in sources or not os.path.samestat(clone.source_status(), self._original(source).stat()):
+            if source not in sources or not os.path.samestat(clone.source_status(), self._original(source).lstat()):
                 self._clones.pop(source).close()
                 self._finished.pop(source, None)
         for source in (each for each in sources if each not in self._clones):
             (target := self._target(source)).parent.mkdir(0o700, parents=True, exist_ok=True)
-            self._clones[source] = Clone(self._original(source), target)
+            with self._subject.pinned(source.path) as place, opened(place) as descriptor:
+                self._owners[source] = _owner_of(descriptor)
+                self._clones[source] = Clone(Pinned(f"/proc/self/fd/{descriptor}", place.shown), target)
+
+    def _owner_of_directory(self, path: str) -> Owner:
+        with self._subject.pinned(path) as place, opened(place) as descriptor:
+            return _owner_of(descriptor)
 
     def _original(self, source: Source) -> Path:
         return self._subject.original(source.path)
@@ -112,7 +122,7 @@ class Draft:
         """Makes the snapshot durable, applies the rule, and returns sentences about both."""
         items = tuple(map(self._keep, self._clones))
         parents = {str(each) for item in items for each in PurePath(item.path).parents[:-1]}
-        directories = {each: _owner_of(path := self._subject.original(each), path.stat()) for each in sorted(parents)}
+        directories = {each: self._owner_of_directory(each) for each in sorted(parents)}
         name = self._name or time.strftime("%Y-%m-%dT%H:%M:%S", time.localtime(self._time))
         if any(each.name == name for each in self._subject.listing().snapshots):
             name = self._id
@@ -131,8 +141,7 @@ class Draft:
             os.fchmod(descriptor, 0o400)
             set_flags(descriptor, IMMUTABLE)
         sync(target)
-        owner = _owner_of(self._original(source), status)
-        return Item(source.path, source.datastore, owner, size, status.st_mtime_ns, *source[2:])
+        return Item(source.path, source.datastore, self._owners[source], size, status.st_mtime_ns, *source[2:])
 
     def close(self) -> None:
         """Removes the files, unless the snapshot exists. After an error the next command removes them."""

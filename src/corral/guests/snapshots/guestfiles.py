@@ -26,7 +26,7 @@ from corral.guests.definition import TPM, TPM_STATE
 from corral.guests.records import Definition
 from corral.guests.snapshots.draft import Source
 from corral.guests.snapshots.manifest import Item, Manifest
-from corral.guests.snapshots.subject import Subject
+from corral.guests.snapshots.subject import Subject, opened
 
 FEATURES: Final = struct.Struct(">4sI64xQ")  # A qcow2 image has its magic, its version and its incompatible features.
 DATA_FILE: Final = 4
@@ -43,6 +43,24 @@ def _behind_links(path: str) -> str:
     return path
 
 
+def _trusted_path(path: str) -> str:
+    """Returns the real path of a file. Raises ClusterError for a user's link, which could lead to any other file."""
+    place = Path(path)
+    for _ in range(LINKS_MAX):
+        if (link := next((each for each in (*reversed(place.parents), place) if each.is_symlink()), None)) is None:
+            break
+        if link.lstat().st_uid != os.geteuid():
+            raise ClusterError(f"the link {link} does not belong to root; check it, and use `chown -h root`")
+        place = link.parent / link.readlink() / place.relative_to(link)
+    return os.path.normpath(place)
+
+
+def _tpm_files(definition: Definition) -> Iterator[str]:
+    for file in (each for each in definitions.files(definition.xml) if each.role == TPM):
+        state = Path(TPM_STATE, definition.uuid) if file.path == TPM_STATE else Path(file.path)
+        yield from (str(it) for it in (state, *sorted(state.rglob("*"))) if it.is_file() and it.name != ".lock")
+
+
 def _has_data_file(path: str) -> bool:
     with open(path, "rb", buffering=0) as image:
         magic, version, features = FEATURES.unpack(image.read(FEATURES.size).ljust(FEATURES.size, b"\0"))
@@ -53,14 +71,11 @@ def _files(definition: Definition) -> Iterator[tuple[str, bool, bool]]:
     """Yields the path of each file that a start needs, except backing files and media. With it come whether the guest
     writes it, and whether it is a qcow2 image."""
     for file in definitions.files(definition.xml):
-        if file.role == TPM:
-            state = Path(TPM_STATE, definition.uuid) if file.path == TPM_STATE else Path(file.path)
-            paths = (each for each in (state, *sorted(state.rglob("*"))) if each.is_file() and each.name != ".lock")
-            yield from ((str(each), True, False) for each in paths)
-        elif file.role == "NVRAM":
+        if file.role == "NVRAM":
             yield from [(file.path, True, False)] * os.path.isfile(file.path)
-        elif not file.is_medium and file.role != "shared directory":
+        elif not file.is_medium and file.role not in (TPM, "shared directory"):
             yield file.path, file.path in definition.disks.values(), file.is_qcow2
+    yield from ((path, True, False) for path in _tpm_files(definition))
 
 
 @final
@@ -92,8 +107,10 @@ class GuestFiles:
             for _ in range(images.CHAIN_MAX):
                 if not path or (skips_missing and not os.path.exists(path)):
                     break
-                if not (key := self._item_path(path)):
+                if not (key := self._below_mount(_trusted_path(path))):
                     raise ClusterError(f"{path} is not on a datastore that is mounted here")
+                if is_written and PurePath(key).parts[1:2] in ((hook.DIRECTORY,), (hook.SNAPSHOTS,)):
+                    raise ClusterError(f"{path} belongs to corral, and can be no disk of a guest")
                 if is_qcow2 and _has_data_file(path):
                     raise ClusterError(f"{path} keeps its data in another file, which a snapshot would lack")
                 below = images.backing_file(path) if is_qcow2 else ""
@@ -101,13 +118,17 @@ class GuestFiles:
                 backing = below and self._item_path(below)
                 found[key] = Source(key, key.partition("/")[0], is_written, backing, _behind_links(path))
                 path, is_written = below, False
+            else:
+                raise ClusterError(f"the chain of backing files of {path} has no end")
         return list(found.values())
 
+    def tpm_sources(self, definition: Definition) -> list[Source]:
+        keys = {self._below_mount(_trusted_path(path)): _behind_links(path) for path in _tpm_files(definition)}
+        return [Source(key, key.partition("/")[0], named=path) for key, path in keys.items() if key]
+
     def _used_by(self, others: Iterable[Definition]) -> set[str]:
-        """Returns the files of other guests. It accesses only their directories, so it takes no lock from a host."""
         paths = {path for each in others for path in (*each.backing, *(it.path for it in definitions.files(each.xml)))}
-        real = {each: os.path.realpath(each) for each in set(map(os.path.dirname, paths))}
-        return {self._below_mount(os.path.join(real[directory], name)) for directory, name in map(os.path.split, paths)}
+        return set(map(self._item_path, paths))
 
     def new_places(
         self, manifest: Manifest, present: Collection[Source], others: Iterable[Definition], mark: str
@@ -129,23 +150,30 @@ class GuestFiles:
                 return is_same and not item.is_written and (not item.backing or is_unchanged(items[item.backing]))
             return False
 
-        for item in (each for each in items.values() if not is_unchanged(each)):
-            path, exists = PurePath(item.path), os.path.lexists(self._subject.original(item.path))
-            is_free = (item.is_written and item.path in replaceable) or not exists
-            places[item.path] = str(path if is_free else path.with_name(f"{path.stem[:50]}.{mark}{path.suffix}"))
+        def is_missing(item: Item) -> bool:
+            try:
+                self._subject.original(item.path).lstat()
+            except FileNotFoundError:
+                return True
+            return False
+
+        for index, item in enumerate(each for each in items.values() if not is_unchanged(each)):
+            path, is_free = PurePath(item.path), (item.is_written and item.path in replaceable) or is_missing(item)
+            name = f"{path.stem[:50]}.{mark}-{index}{path.suffix[:8]}"
+            places[item.path] = str(path if is_free else path.with_name(name))
         return places
 
     def require_unlocked(self, paths: Iterable[str]) -> None:
         """Raises ClusterError if a QEMU on any host has one of these images open."""
-        for path in map(self._subject.original, paths):
-            with suppress(FileNotFoundError), path.open("rb") as image:
+        for path in paths:
+            with suppress(FileNotFoundError), self._subject.pinned(path) as place, opened(place) as image:
                 holder = fcntl.fcntl(image, fcntl.F_OFD_GETLK, FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0))
                 if FLOCK.unpack(holder)[0] != fcntl.F_UNLCK:
-                    raise ClusterError(f"a program uses {path}; `corral gfs openers` names it")
+                    raise ClusterError(f"a program uses {place}; `corral gfs openers` names it")
 
-    def restored(self, manifest: Manifest, moved: Mapping[str, str]) -> Definition:
-        """Returns the definition of a snapshot, with the result of `new_names`. It has no checkpoints, because their
-        bitmaps do not describe the difference to the last backup any more."""
+    def restored(self, manifest: Manifest, moved: Mapping[str, str], name: str) -> Definition:
+        """Returns the definition of a snapshot, with the result of `new_names` and the present name of the guest. It
+        has no checkpoints, because their bitmaps do not describe the difference to the last backup any more."""
         old = manifest.definition
         assert old is not None
         root = fromstring(old.xml)
@@ -154,8 +182,11 @@ class GuestFiles:
         for element in root.iterfind("os/*"):
             if (text := (element.text or "").strip()).startswith("/"):
                 element.text = moved.get(self._item_path(text), element.text)
-        new = definitions.parse(tostring(root, "unicode") if moved else old.xml)
-        snapshots = b"" if moved else definitions.pack(replace(definitions.unpack(old.snapshots), checkpoints={}))
+        for element in root.iterfind("name"):
+            element.text = name
+        is_same = not moved and name == old.name
+        new = definitions.parse(old.xml if is_same else tostring(root, "unicode"))
+        snapshots = b"" if not is_same else definitions.pack(replace(definitions.unpack(old.snapshots), checkpoints={}))
         return replace(new, snapshots=snapshots, lacks_snapshots=bool(snapshots), backups=old.backups)
 
 
@@ -165,14 +196,14 @@ def new_names(manifest: Manifest, places: Mapping[str, str]) -> dict[str, str]:
     return {it.path: os.path.join(os.path.dirname(it.named), os.path.basename(places[it.path])) for it in moved}
 
 
-def rebase(moved: Mapping[str, str], item: Item, clone: Path) -> None:
+def rebase(moved: Mapping[str, str], item: Item, clone: str) -> None:
     """Lets the clone of a qcow2 image name the new place of its backing file."""
     if item.backing in moved:
         kind = json.loads(_qemu_img("info", "-f", "qcow2", "--output=json", clone)).get("backing-filename-format")
         _qemu_img("rebase", "-u", "-f", "qcow2", "-b", moved[item.backing], *["-F", kind] * bool(kind), clone)
 
 
-def _qemu_img(*words: str | Path) -> str:
+def _qemu_img(*words: str) -> str:
     done = subprocess.run(["qemu-img", *words], capture_output=True, text=True, errors="replace", check=False)
     if done.returncode:
         raise ClusterError(f"the backing file of a restored image cannot be set: {done.stderr.strip()}")

@@ -3,14 +3,26 @@
 import asyncio
 import logging
 import zlib
-from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import partial
 from typing import Any, Final, final
 
+from msgspec.structs import replace
+
 from corral import Busy, ClusterError
 from corral.guests import rules
-from corral.guests.records import NO_SNAPSHOT, PAUSED, TEXT_MAX, Definition, Finding, Guest, Restoring, Schedule
+from corral.guests.records import (
+    NO_SNAPSHOT,
+    PAUSED,
+    TEXT_MAX,
+    Definition,
+    Finding,
+    Guest,
+    Restoring,
+    Schedule,
+    sendable,
+)
 from corral.guests.service import Service
 from corral.guests.snapshots import guestfiles, pause, restoring, retention
 from corral.guests.snapshots.draft import Draft, Source
@@ -25,6 +37,7 @@ PAUSE_S: Final = 20  # A guest is continued after this time, and its snapshot is
 RETRY_S: Final = 300  # A scheduled snapshot that has failed is tried again after this time at the latest.
 LATE_S: Final = 900  # A scheduled snapshot is overdue if it takes longer.
 SCHEDULED_MAX: Final = 2  # A host makes so many scheduled snapshots at a time.
+WORKS_MAX: Final = 16  # Further requests are refused, so that those for other commands still get their turns.
 CLOSE_S: Final = 2 * pause.AGENT_S + PAUSE_S
 
 log = logging.getLogger("corral.guests")
@@ -33,7 +46,7 @@ log = logging.getLogger("corral.guests")
 @final
 class Work:
     """One operation on the snapshots of a guest. It has a thread of its own for the files, so that a datastore that
-    hangs stops only its own guests, and no late call follows the release of the lock."""
+    hangs cannot keep the guest paused, and no late call follows the release of the lock."""
 
     def __init__(self, service: Service, uuid: str) -> None:
         working = {name: each.path for name, each in service.local.mounts.items() if each.state == "working"}
@@ -64,15 +77,37 @@ class GuestSnapshots:
         self._due: Final[dict[str, tuple[Schedule, float]]] = {}  # Each guest has the time of its next snapshot.
         self._findings: Final[dict[tuple[str, str], Finding]] = {}
         self._scheduled: Final = asyncio.Semaphore(SCHEDULED_MAX)
+        self._working: Final[set[str]] = set()
+        self._pausing: Final[set[str]] = set()  # A task is pausing or continuing these guests.
         self._is_closed = False
 
     @asynccontextmanager
     async def _work(self, uuid: str) -> AsyncIterator[Work]:
+        if uuid in self._working or len(self._working) >= WORKS_MAX:
+            raise Busy("other commands or a schedule work on its snapshots, or wait for a datastore; try again later")
         work = Work(self._service, uuid)
+        self._working.add(uuid)
         try:
             yield work
+        except (ClusterError, OSError):
+            raise
+        except Exception as error:  # It would end the service, which guards all guests.
+            log.exception("the work on the snapshots of the guest %s has failed", uuid)
+            raise ClusterError(f"this is a bug of corral: {error!a}; please report it with the log") from None
         finally:
             await work.in_thread(work.subject.unlock)()
+            self._working.discard(uuid)
+
+    @contextmanager
+    def _paused(self, uuid: str) -> Iterator[None]:
+        """Keeps a guest from migrating, also afterwards if a note shows that it has not gone on."""
+        self._pausing.add(uuid)
+        self._service.pausing.add(uuid)
+        try:
+            yield
+        finally:
+            self._pausing.discard(uuid)
+            self._service.pausing = self._pausing | pause.unfinished()
 
     async def _record(self, uuid: str) -> Guest:
         if not isinstance(guest := await self._service.store.get(uuid), Guest):
@@ -115,45 +150,37 @@ class GuestSnapshots:
     ) -> tuple[Consistency, list[str]]:
         """Takes the files in one pause. Returns the consistency, and a sentence if the guest could not be frozen."""
         service, uuid = self._service, definition.uuid
-        if uuid in service.recorder.migrating | service.recorder.busy | service.pausing or self._is_closed:
+        if uuid in service.recorder.migrating | service.recorder.busy | self._pausing or self._is_closed:
             raise ClusterError("it is migrating, or another command works on it; try again")
         guest, in_thread, was_frozen = Pause(service.hypervisor, uuid), Threads(1), False
-        service.pausing.add(uuid)
-        try:
-            reason = await in_thread(guest.freeze)()
-            async with asyncio.timeout(PAUSE_S):
-                await work.in_thread(draft.prepare)(sources, CATCH_UP_S)
-                live = await in_thread(guest.begin)()
-                present = await work.sources(definition)
-                is_same = all(each.is_written for each in {*present} ^ {*sources})
-                if not is_same or live.mirrors or not live.disks.items() <= definition.disks.items():
-                    raise ClusterError("its disks have just changed; try again")
-                await work.in_thread(draft.finish)(present)
-                await in_thread(guest.check)()
-        except TimeoutError:
-            raise ClusterError(
-                f"libvirt or a datastore has not answered in {PAUSE_S} s, so the guest goes on"
-            ) from None
-        finally:
+        with self._paused(uuid):
             try:
-                was_frozen = await in_thread(guest.end)()
-            except ClusterError as error:
-                reason = f"{error}; `corral health` shows when it goes on"
+                reason = await in_thread(guest.freeze)()
+                async with asyncio.timeout(PAUSE_S):
+                    await work.in_thread(draft.prepare)(sources, CATCH_UP_S)
+                    live = await in_thread(guest.begin)()
+                    present = await work.sources(definition)
+                    is_same = all(each.is_written for each in {*present} ^ {*sources})
+                    if not is_same or live.mirrors or not live.disks.items() <= definition.disks.items():
+                        raise ClusterError("its disks have just changed; try again")
+                    await work.in_thread(draft.finish)(present)
+                    await in_thread(guest.check)()
+            except TimeoutError:
+                raise ClusterError(f"libvirt or a datastore has not answered in {PAUSE_S} s") from None
             finally:
-                service.pausing.discard(uuid)
+                try:
+                    was_frozen = await in_thread(guest.end)()
+                except ClusterError as error:
+                    reason = f"{error}; `corral health` shows when it goes on"
         return "frozen" if was_frozen else "crash", [f"its filesystems were not frozen: {reason}"] * bool(reason)
 
     async def _release(self, uuid: str) -> None:
         """Resumes and thaws a guest for which that has failed, or whose snapshot has ended with the service."""
-        service, guest = self._service, Pause(self._service.hypervisor, uuid)
-        if uuid in service.pausing:
-            return
-        service.pausing.add(uuid)
-        try:
-            domain = (await service.hypervisor.domains()).get(uuid)
-            await Threads(1)(guest.forget if domain is None or domain.end else guest.end)()
-        finally:
-            service.pausing.discard(uuid)
+        if uuid not in self._pausing:
+            with self._paused(uuid):
+                hypervisor = self._service.hypervisor
+                guest, domain = Pause(hypervisor, uuid), (await hypervisor.domains()).get(uuid)
+                await Threads(1)(guest.forget if domain is None or domain.end else guest.end)()
 
     # --- restoring
 
@@ -161,54 +188,72 @@ class GuestSnapshots:
         """The record gets the intent first, so no start comes in between. Each host can finish the rest (SNAP-2)."""
         async with self._work(guest.uuid) as work:
             await work.in_thread(work.subject.lock)(work.subject.mounts.keys() & guest.definition.datastores)
-            await self._settle_restore(work, guest.uuid)
+            with suppress(restoring.Unfinishable):
+                await self._settle_restore(work, guest.uuid)
             manifest = await work.in_thread(work.subject.find)(name)
             intent = Restoring(restoring.new_id(), tuple(sorted({each.datastore for each in manifest.items})))
             for datastore in intent.datastores:
                 await work.in_thread(work.subject.mountpoint)(datastore)
             guest = await self._service.change(guest.uuid, partial(rules.restoring, intent=intent))
             try:
-                return await self._stage(work, guest, manifest, intent.id)
-            finally:
-                await self._settle_restore(work, guest.uuid)
+                await work.in_thread(restoring.forget)(work.subject)
+                lines = await self._stage(work, guest, manifest, intent.id)
+            except Exception:
+                with suppress(restoring.Unfinishable):
+                    await self._settle_restore(work, guest.uuid)
+                raise
+            if not await self._settle_restore(work, guest.uuid):
+                raise ClusterError("its record was replaced during the restore, which has changed nothing; try again")
+            return lines
 
     async def _stage(self, work: Work, guest: Guest, manifest: Manifest, restore_id: str) -> list[str]:
         """Makes the snapshot of the present state, and the clones that will replace the files."""
         files, in_thread, records = work.files, work.in_thread, await self._service.store.read()
         others = [each.definition for each in records.guests.values() if each.uuid != guest.uuid]
         present = await work.sources(guest.definition, skips_missing=True)
+        # The guest may have lost its TPM since, but the state can have no other place.
+        present += {*await in_thread(files.tpm_sources)(manifest.definition or guest.definition)} - {*present}
         places = await in_thread(files.new_places)(manifest, present, others, restore_id)
         moved, check = guestfiles.new_names(manifest, places), partial(files.require_unlocked, places.values())
         await in_thread(check)()
         lines = await self._of_stopped(work, guest, present, restoring.safety_name(restore_id), None) if present else []
         await in_thread(restoring.stage)(
             work.subject, manifest, places, restore_id, check=check,
-            definition=await in_thread(files.restored)(manifest, moved), adjust=partial(guestfiles.rebase, moved),
+            definition=await in_thread(files.restored)(manifest, moved, guest.name),
+            adjust=partial(guestfiles.rebase, moved),
         )  # fmt: skip
         kept = (f"{it.named} stays, and the guest uses {moved[it.path]}" for it in manifest.items if it.path in moved)
         return [*lines, f"the snapshot {manifest.name} is restored", *kept]
 
-    async def _settle_restore(self, work: Work, uuid: str) -> None:
-        """Completes or undoes the restore that the record announces. The caller has the lock."""
-        service, subject, guest = self._service, work.subject, await self._record(uuid)
-        if (intent := guest.restoring) is not None:
+    async def _settle_restore(self, work: Work, uuid: str) -> bool:
+        """Completes or undoes the restore that the record announces, and returns whether it has completed it. The
+        caller has the lock. Raises Unfinishable, and the guest then cannot start before another restore."""
+        service, subject, definition = self._service, work.subject, None
+        if (intent := (await self._record(uuid)).restoring) is not None:
             for datastore in intent.datastores:
                 await work.in_thread(subject.mountpoint)(datastore)  # The note is on one of them.
-            pending = await work.in_thread(restoring.pending)(subject)
-            done = pending and pending[1].id == intent.id and await work.in_thread(restoring.complete)(subject)
-            definition = None
-            if done and done.definition:
+            try:
+                note = await work.in_thread(restoring.pending)(subject)
+            except restoring.Unfinishable:
+                note = None
+            if note and note.id == intent.id and note.inodes is not None and note.definition:
+                replacing = replace(intent, is_replacing=True)
+                await service.change(uuid, lambda guest: replace(guest, restoring=guest.restoring and replacing))
+                await work.in_thread(restoring.complete)(subject)
                 in_use = service.records.disks_beside(uuid)
-                definition = await service.store.examine(done.definition, service.local.places(), in_use)
+                definition = await service.store.examine(note.definition, service.local.places(), in_use)
+            elif intent.is_replacing:
+                raise restoring.Unfinishable("its note is missing or damaged, or a later restore has failed")
             await service.change(uuid, partial(rules.restored, definition=definition))
         await work.in_thread(restoring.forget)(subject)
+        return definition is not None
 
     async def _finish_restore(self, uuid: str) -> None:
         """Ends a restore whose host has failed. A host that is still at work has the lock."""
-        async with self._work(uuid) as work:
-            intent = (await self._record(uuid)).restoring
-            if intent and work.subject.mounts.keys() >= {*intent.datastores}:
-                with suppress(Busy):
+        with suppress(Busy):
+            async with self._work(uuid) as work:
+                intent = (await self._record(uuid)).restoring
+                if intent and work.subject.mounts.keys() >= {*intent.datastores}:
                     await work.in_thread(work.subject.lock)(intent.datastores, 0)
                     await self._settle_restore(work, uuid)
 
@@ -219,13 +264,14 @@ class GuestSnapshots:
         service = self._service
         while True:
             guests, now = service.records.guests, service.machine.clock()
-            wanted = {(PAUSED, uuid) for uuid in pause.unfinished()}
+            service.pausing = self._pausing | pause.unfinished()
+            wanted = {(PAUSED, uuid) for uuid in service.pausing}
             for kind, uuid in wanted:
                 self._start(kind, uuid, self._release, "it may still be frozen or paused for a snapshot")
             for guest in [each for each in guests.values() if each.schedule or each.restoring]:
                 wanted.add((NO_SNAPSHOT, guest.uuid))
                 if guest.restoring:
-                    self._start(NO_SNAPSHOT, guest.uuid, self._finish_restore, "its restore cannot be completed")
+                    self._start(NO_SNAPSHOT, guest.uuid, self._finish_restore, "it cannot start")
                 elif not guest.schedule or not self._runs_here(guest):
                     wanted.discard((NO_SNAPSHOT, guest.uuid))
                 elif (due := self._due.get(guest.uuid)) is None or due[0] != guest.schedule or now >= due[1]:
@@ -251,7 +297,7 @@ class GuestSnapshots:
                 self._findings.pop((kind, uuid), None)
             except (ClusterError, OSError) as error:
                 guest = self._service.records.guests.get(uuid)
-                finding = Finding(kind, f"{failure}: {error}"[:TEXT_MAX], (guest.name if guest else uuid,))
+                finding = Finding(kind, sendable(f"{failure}: {error}")[:TEXT_MAX], (guest.name if guest else uuid,))
                 if self._findings.get((kind, uuid)) != finding:
                     log.warning("the guest %r: %r", finding.guests[0], finding.text)
                 self._findings[kind, uuid] = finding
@@ -283,5 +329,5 @@ class GuestSnapshots:
         """Returns when no guest is paused for a snapshot any more, or after CLOSE_S. No further pause begins."""
         self._is_closed = True
         for _ in range(10 * CLOSE_S):
-            if self._service.pausing:
+            if self._pausing:
                 await asyncio.sleep(0.1)

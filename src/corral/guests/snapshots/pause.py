@@ -17,6 +17,7 @@ from corral.guests.records import Definition
 
 NOTES: Final = Path("/run/corral-guests/paused")
 AGENT_S: Final = 30  # The guest agent has so long for each answer.
+REFUSED: Final = "unable to execute"  # An error of the agent itself has these words. Its code depends on the version.
 
 
 def unfinished() -> set[str]:
@@ -65,7 +66,7 @@ class Pause:
                 try:
                     self._is_frozen = domain.fsFreeze() > 0
                 except libvirt.libvirtError as error:
-                    if error.get_error_code() == libvirt.VIR_ERR_INTERNAL_ERROR and "unable to execute" in str(error):
+                    if REFUSED in str(error):
                         self._thaw.unlink()  # The agent has refused, perhaps because a backup has frozen the guest.
                     return f"libvirt reports: {error}"
         return ""

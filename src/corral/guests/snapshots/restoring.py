@@ -11,8 +11,8 @@ import secrets
 import stat
 import time
 from collections.abc import Callable, Mapping
-from contextlib import suppress
-from pathlib import Path, PurePath
+from contextlib import ExitStack, suppress
+from pathlib import Path
 from typing import Final
 
 import msgspec
@@ -21,7 +21,16 @@ from msgspec.structs import replace
 from corral import Clone, ClusterError
 from corral.guests.records import Definition
 from corral.guests.snapshots.manifest import Item, Manifest, Owner, Relative, decode, encode
-from corral.guests.snapshots.subject import APPEND_ONLY, IMMUTABLE, Subject, flags_of, opened, sync, write_durably
+from corral.guests.snapshots.subject import (
+    APPEND_ONLY,
+    IMMUTABLE,
+    Pinned,
+    Subject,
+    flags_of,
+    opened,
+    sync,
+    write_durably,
+)
 
 NOTE: Final = "restore"
 HIDDEN: Final = ".corral-restore-"
@@ -39,19 +48,28 @@ class Restore(msgspec.Struct, frozen=True):
     definition: Definition | None = None
 
 
-def _hidden(subject: Subject, restore: Restore, index: int) -> Path:
-    return subject.original(restore.paths[index]).with_name(f"{HIDDEN}{restore.id}-{index}")
+class Unfinishable(ClusterError):
+    """A restore may have replaced some files, and cannot replace the others."""
+
+    def __init__(self, reason: str) -> None:
+        super().__init__(f"a restore cannot be completed, because {reason}; restore a snapshot again")
 
 
-def pending(subject: Subject) -> tuple[Path, Restore] | None:
-    """Returns the note of a restore that has not ended, with its path. This needs no lock."""
-    for path in (subject.place(datastore) / NOTE for datastore in sorted(subject.mounts)):
+def _hidden(restore: Restore, index: int) -> str:
+    return f"{HIDDEN}{restore.id}-{index}"
+
+
+def notes(subject: Subject) -> list[Path]:
+    """Returns the note of a restore that has not ended, if there is one. This needs no lock."""
+    return [place / NOTE for _, place in subject.places() if (place / NOTE).exists()]
+
+
+def pending(subject: Subject) -> Restore | None:
+    for path in notes(subject):
         try:
-            return path, decode(path.read_bytes(), Restore)
-        except FileNotFoundError:
-            continue
+            return decode(path.read_bytes(), Restore)
         except ClusterError as error:
-            raise ClusterError(f"the note {path} cannot be used: {error}; remove it, and restore again") from None
+            raise Unfinishable(f"{path} cannot be used: {error}") from None
     return None
 
 
@@ -63,96 +81,113 @@ def stage(
     *,
     check: Callable[[], None],
     definition: Definition | None = None,
-    adjust: Callable[[Item, Path], None] = lambda _item, _clone: None,
+    adjust: Callable[[Item, str], None] = lambda _item, _clone: None,
 ) -> None:
     """Makes the clones, which `complete` must then handle, also after an error. `places` maps the path of each item
     that is wanted to its new path. `adjust` may change a clone, and `check` can refuse the restore at the last
     moment."""
+
+    def make_directory(place: Pinned) -> None:
+        os.mkdir(place, 0o700)
+        if owner := owners.get(place.shown):
+            with opened(place) as descriptor:
+                _give(descriptor, owner)
+
     items = [item for item in manifest.items if item.path in places]
     datastores = tuple(sorted({item.datastore for item in items}))
     paths = tuple(places[item.path] for item in items)
+    assert len({*paths}) == len(paths), "SNAP-3"
+    owners = {subject.original(path): owner for path, owner in manifest.directories.items()}
     restore = Restore(restore_id, manifest.name, datastores, paths, None, definition)
     write_durably(note := subject.place(manifest.datastore) / NOTE, encode(restore))
     inodes = []
     for index, item in enumerate(items):
-        _make_room(subject, manifest, paths[index])
-        with Clone(subject.path_of(manifest, item), hidden := _hidden(subject, restore, index)) as clone:
-            clone.finish()
-            if (size := clone.keep()) != item.size:
-                raise ClusterError(f"{subject.path_of(manifest, item)} has {size} bytes, but had {item.size}")
-        adjust(item, hidden)
-        inodes.append(_give(hidden, item.owner))
+        with subject.pinned(paths[index], make_directory) as place:
+            _require_replaceable(place)
+            with Clone(subject.path_of(manifest, item), hidden := place.beside(_hidden(restore, index))) as clone:
+                clone.finish()
+                if (size := clone.keep()) != item.size:
+                    raise ClusterError(f"{subject.path_of(manifest, item)} has {size} bytes, but had {item.size}")
+                made = clone.target_status()
+            with opened(hidden) as descriptor:
+                if not os.path.samestat(os.fstat(descriptor), made):
+                    raise ClusterError(f"another program has replaced {hidden}; try again")
+                adjust(item, f"/proc/{os.getpid()}/fd/{descriptor}")
+                _give(descriptor, item.owner)
+        inodes.append(made.st_ino)
     check()
     write_durably(note, encode(replace(restore, inodes=tuple(inodes))))  # SNAP-2
 
 
-def _make_room(subject: Subject, manifest: Manifest, path: str) -> None:
-    """Makes the missing directories of a file. Raises ClusterError if a rename could not replace that file."""
-    for parent in reversed(PurePath(path).parents[:-1]):
-        if not os.path.lexists(directory := subject.original(str(parent))):
-            directory.mkdir(0o700)
-            if owner := manifest.directories.get(str(parent)):
-                _give(directory, owner)
-    target = subject.original(path)
-    if target.parent.resolve() != target.parent or not target.parent.is_dir():
-        raise ClusterError(f"{target.parent} is no directory any more, or a link leads there; move it away")
+def _require_replaceable(place: Pinned) -> None:
     with suppress(FileNotFoundError):
-        if not stat.S_ISREG(target.lstat().st_mode):
-            raise ClusterError(f"{target} is no regular file any more; move it away")
-        with opened(target) as descriptor:
+        if not stat.S_ISREG(os.lstat(place).st_mode):
+            raise ClusterError(f"{place} is no regular file any more; move it away")
+        with opened(place) as descriptor:
             if flags_of(descriptor) & (IMMUTABLE | APPEND_ONLY):
-                raise ClusterError(f"{target} is protected against changes; lift that with `chattr -ia`")
+                raise ClusterError(f"{place} is protected against changes; lift that with `chattr -ia`")
 
 
-def _give(path: Path, owner: Owner) -> int:
-    """Sets the attributes of a file or a directory durably, and returns its inode number."""
-    with opened(path) as descriptor:
-        status = os.fstat(descriptor)
-        if status.st_uid != os.geteuid() or (status.st_nlink > 1 and not stat.S_ISDIR(status.st_mode)):
-            raise ClusterError(f"another program has replaced {path}; try again")
-        with suppress(OSError):
-            os.removexattr(descriptor, "system.posix_acl_access")  # It may have got one from its directory.
-        os.fchown(descriptor, owner.uid, owner.gid)
-        os.fchmod(descriptor, owner.mode)
-        for name, value in owner.xattrs.items():
-            os.setxattr(descriptor, name, value)
-        os.fsync(descriptor)
-        return status.st_ino
+def _give(descriptor: int, owner: Owner) -> None:
+    """Sets the attributes of a new file or directory durably."""
+    status = os.fstat(descriptor)
+    if status.st_uid != os.geteuid() or (stat.S_ISDIR(status.st_mode) and os.listdir(descriptor)):
+        raise ClusterError("another program has replaced a new directory; try again")
+    with suppress(OSError):
+        os.removexattr(descriptor, "system.posix_acl_access")  # It may have got one from its directory.
+    os.fchown(descriptor, owner.uid, owner.gid)
+    os.fchmod(descriptor, owner.mode)
+    for name, value in owner.xattrs.items():
+        os.setxattr(descriptor, name, value)
+    os.fsync(descriptor)
 
 
 def complete(subject: Subject) -> Restore | None:
     """Replaces the files and returns the note, if all clones are complete. The caller must then call `forget`.
-    Otherwise this removes the clones and the note."""
-    if (found := pending(subject)) is None:
+    Otherwise this removes the clones and the note. Raises Unfinishable."""
+    if (restore := pending(subject)) is None:
         return None
-    restore = found[1]
     for datastore in restore.datastores:
         subject.mountpoint(datastore)  # This raises an error unless it is mounted.
     if restore.inodes is None:
         forget(subject)
         return None
-    for index, (path, inode) in enumerate(zip(restore.paths, restore.inodes, strict=True)):
-        target = subject.original(path)
-        with suppress(FileNotFoundError):  # An earlier call has renamed it.
-            _hidden(subject, restore, index).rename(target)
-        if not target.exists() or target.stat().st_ino != inode:
-            raise ClusterError(
-                f"the restore of {restore.snapshot} cannot be completed, because the new {target} was "
-                f"removed; remove {found[0]}, and restore again"
-            )
-    for directory in {subject.original(path).parent for path in restore.paths}:
-        sync(directory)
+    with ExitStack() as pins:
+        renames = []
+        for index, (path, inode) in enumerate(zip(restore.paths, restore.inodes, strict=True)):
+            try:
+                place = pins.enter_context(subject.pinned(path))
+                if os.path.lexists(hidden := place.beside(_hidden(restore, index))):
+                    renames.append((hidden, place))
+                is_there = os.lstat(hidden if (hidden, place) in renames else place).st_ino == inode
+            except (FileNotFoundError, ClusterError):
+                is_there = False
+            if not is_there:
+                raise Unfinishable(f"the new {subject.original(path)} was removed")
+        for hidden, place in renames:
+            os.rename(hidden, place)
+    _sync_directories(subject, restore)
     return restore
+
+
+def _sync_directories(subject: Subject, restore: Restore) -> None:
+    for path in {os.path.dirname(each): each for each in restore.paths}.values():
+        with subject.pinned(path) as place:
+            sync(place._replace(path=f"{os.path.dirname(place)}/."))
 
 
 def forget(subject: Subject) -> None:
     """Removes the note, and any clone that has not replaced its file."""
-    if found := pending(subject):
-        for index in range(len(found[1].paths)):
-            with suppress(FileNotFoundError, NotADirectoryError):
-                _hidden(subject, found[1], index).unlink()
-        found[0].unlink()
-        sync(found[0].parent)
+    restore = None
+    with suppress(Unfinishable):
+        restore = pending(subject)
+    for index, path in enumerate(restore.paths if restore else ()):
+        with suppress(FileNotFoundError, ClusterError), subject.pinned(path) as place:
+            assert restore is not None
+            os.unlink(place.beside(_hidden(restore, index)))
+    for note in notes(subject):
+        note.unlink()
+        sync(note.parent)
 
 
 def new_id() -> str:

@@ -9,9 +9,9 @@ import os
 import re
 import struct
 import time
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
-from pathlib import Path
+from pathlib import Path, PurePath
 from typing import Final, NamedTuple, final
 
 from corral import Busy, ClusterError
@@ -37,8 +37,24 @@ class Listing(NamedTuple):
     damaged: dict[str, str]
 
 
+class Pinned(NamedTuple):
+    """A path through an open directory, which no later change of a link can redirect. Messages have `shown`."""
+
+    path: str
+    shown: Path
+
+    def __fspath__(self) -> str:
+        return self.path
+
+    def __str__(self) -> str:
+        return str(self.shown)
+
+    def beside(self, name: str) -> "Pinned":
+        return Pinned(f"{os.path.dirname(self.path)}/{name}", self.shown.with_name(name))
+
+
 @contextmanager
-def opened(path: Path) -> Iterator[int]:
+def opened(path: Path | Pinned) -> Iterator[int]:
     """Opens a file or a directory for its attributes. It follows no link, because a user may have put one there."""
     descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
     try:
@@ -47,7 +63,7 @@ def opened(path: Path) -> Iterator[int]:
         os.close(descriptor)
 
 
-def sync(path: Path) -> None:
+def sync(path: Path | Pinned) -> None:
     with opened(path) as descriptor:
         os.fsync(descriptor)
 
@@ -85,11 +101,11 @@ def keys_on(mounts: Mapping[str, str]) -> set[str]:
 @final
 class Subject:
     """The snapshots with one `key`. `mounts` has the mount point of each datastore that works. The paths of the items
-    of a directory begin at `base`, and those of a guest with the name of their datastore.
+    of a directory begin at `base` on its only datastore, and those of a guest with the name of their datastore.
 
     The methods raise ClusterError and OSError, and those that change anything need `lock`."""
 
-    def __init__(self, key: str, mounts: Mapping[str, str], base: Path | None = None) -> None:
+    def __init__(self, key: str, mounts: Mapping[str, str], base: PurePath | None = None) -> None:
         self.key: Final = key
         self._base: Final = base
         self.mounts: Final = mounts
@@ -101,12 +117,33 @@ class Subject:
             raise ClusterError(f"the datastore {datastore} is not mounted on this host; see `corral datastore list`")
         return Path(self.mounts[datastore])
 
-    def original(self, path: str = "") -> Path:
-        """Returns the file of the subject for the path of an item."""
+    def _locate(self, path: str) -> tuple[Path, PurePath]:
         if self._base is not None:
-            return self._base / path
+            return self.mountpoint(*self.mounts), self._base / path
         datastore, _, below = path.partition("/")
-        return self.mountpoint(datastore) / below
+        return self.mountpoint(datastore), PurePath(below)
+
+    def original(self, path: str = "") -> Path:
+        """Returns the file of the subject for the path of an item. Use `pinned` to read or to change it."""
+        return Path(*self._locate(path))
+
+    @contextmanager
+    def pinned(self, path: str, missing: Callable[[Pinned], None] | None = None) -> Iterator[Pinned]:
+        """Finds the place of an item without following a link, because its directories may belong to a user. It calls
+        `missing` for each of them that does not exist."""
+        mountpoint, below = self._locate(path)
+        with ExitStack() as directories:
+            place = Pinned(f"{mountpoint}/.", mountpoint)
+            for name in below.parts:
+                if missing is not None and not os.path.lexists(place):
+                    missing(place)
+                try:
+                    directory = os.open(place, os.O_PATH | os.O_NOFOLLOW | os.O_DIRECTORY)
+                except NotADirectoryError:
+                    raise ClusterError(f"{place} is a link or a file, but was a directory; move it away") from None
+                directories.callback(os.close, directory)
+                place = Pinned(f"/proc/{os.getpid()}/fd/{directory}/{name}", place.shown / name)
+            yield place
 
     def place(self, datastore: str) -> Path:
         """Returns the directory of this subject on a datastore, which need not exist."""
@@ -116,7 +153,7 @@ class Subject:
                 raise ClusterError(f"other users have access to {top}; give it to root, with the mode 700")
         return top / self.key
 
-    def _places(self) -> Iterator[tuple[str, Path]]:
+    def places(self) -> Iterator[tuple[str, Path]]:
         """Yields the datastores that have a directory of this subject, with that directory."""
         for datastore, mountpoint in sorted(self.mounts.items()):
             if os.path.lexists(Path(mountpoint, SNAPSHOTS, self.key)):
@@ -133,7 +170,7 @@ class Subject:
 
     def manifests(self) -> dict[str, Path]:
         """Returns the path of each manifest by the id of its snapshot, which begins with its time."""
-        files = (place / name for _, place in self._places() for name in _names_in(place))
+        files = (place / name for _, place in self.places() for name in _names_in(place))
         return dict(sorted((match[1], path) for path in files if (match := MANIFEST.fullmatch(path.name))))
 
     def listing(self) -> Listing:
@@ -143,7 +180,7 @@ class Subject:
                 found.snapshots.append(read_manifest(path))
             except FileNotFoundError:
                 continue  # Another host has just deleted it.
-            except ClusterError as error:
+            except (ClusterError, OSError) as error:
                 found.damaged[snapshot] = str(error)
         found.snapshots.sort(key=lambda each: each.time)
         return found
@@ -166,7 +203,7 @@ class Subject:
         """Locks the subject on these datastores, and on all others that have its snapshots. Then it removes what an
         interrupted command has left. Raises Busy."""
         self.unlock()
-        wanted, deadline = sorted({*datastores, *dict(self._places())}), time.monotonic() + seconds
+        wanted, deadline = sorted({*datastores, *dict(self.places())}), time.monotonic() + seconds
         for datastore in wanted:
             self.place(datastore).parent.mkdir(0o700, exist_ok=True)
             (place := self.place(datastore)).mkdir(0o700, exist_ok=True)
