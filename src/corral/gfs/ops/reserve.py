@@ -21,10 +21,10 @@ from corral.gfs.locking.glock import EX, SH
 from corral.gfs.ops.content import ZERO_STEP, Content
 from corral.gfs.ops.protection import refuse_immutable
 from corral.gfs.space.allocation import NO_ROOM
+from corral.gfs.space.totals import SPARE
 
 STEP_RUNS: Final = 64  # unwritten runs that one hold of the glock allocates
 FETCHED_MAX: Final = 1000  # bitmaps; so many cover 62 GiB
-SPARE: Final = 2  # blocks of each group that data never gets: an extent may need them for nodes
 
 
 class _Before(NamedTuple):
@@ -92,7 +92,7 @@ async def _look(content: Content, inode: Inode, offset: int, end: int) -> _Befor
     finally:
         volume.drop(inode, SH)
     usage = await content.allocation.totals.usage()
-    least = usage.blocks_free - SPARE * len(volume.rgrps)
+    least = usage.blocks_available
     if count > usage.blocks or (count > least and not await _has_free(content, count, count <= usage.blocks_free)):
         raise OSError(ENOSPC, "no space left in the filesystem for a range of this size")
     return before

@@ -14,6 +14,8 @@ from corral.gfs.disk import format as fmt
 from corral.gfs.locking.glock import EX, SH, TRY
 from corral.gfs.volume import Volume
 
+SPARE: Final = 2  # Data never gets so many blocks of each group, because an extent may need them for nodes.
+
 
 @final
 class Totals:
@@ -92,4 +94,5 @@ class Totals:
         total += volume.rgrps.grown.blocks
         free += volume.rgrps.grown.blocks
         free = min(max(0, free + self.free_change), total)  # other nodes may have used or freed more since
-        return FilesystemUsage(fmt.BLOCK, total, free, free, max(0, dinodes + self.dinode_change) + free, free)
+        available = max(0, free - SPARE * len(volume.rgrps))
+        return FilesystemUsage(fmt.BLOCK, total, free, available, max(0, dinodes + self.dinode_change) + free, free)

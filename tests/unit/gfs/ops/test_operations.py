@@ -392,6 +392,14 @@ def test_fallocate_beyond_the_free_space_fails_at_once_and_takes_nothing(m: Moun
     m.close(handle)
 
 
+def test_a_file_can_get_all_space_that_is_available(m: Mounted) -> None:
+    m.write("f", b"x" * 4096)
+    ino, handle = m.open("f")
+    m.run(m.fs.fallocate(ino, handle, 4096, m.run(m.fs.statfs()).blocks_available * 4096, 0))
+    assert m.run(m.fs.statfs()).blocks_available == 0
+    m.close(handle)
+
+
 def test_fallocate_of_all_free_space_fails_before_it_writes_zeros(m: Mounted) -> None:
     """`df` shows blocks that no file can get for its data: each group keeps some for the nodes of extents."""
     m.touch("f")

@@ -4,8 +4,8 @@ import pytest
 
 from corral.api.gfs import FALLOC_KEEP_SIZE, ROOT
 from corral.gfs.disk.format import BLOCK
-from corral.gfs.ops.reserve import SPARE, reserve
-from corral.gfs.space.totals import Totals
+from corral.gfs.ops.reserve import reserve
+from corral.gfs.space.totals import SPARE, Totals
 from tests.support.engines.gfs.nodes import ME
 from tests.support.gfs.mounted import Mounted
 from tests.unit.gfs.pair import O_APPEND, O_RDWR, Pair
