@@ -5,6 +5,7 @@ other files. The sizes of an image that another node writes come from that node 
 its family need its glock, so they are read again only after KEPT_NS.
 """
 
+import re
 import struct
 from collections import deque
 from collections.abc import AsyncIterator
@@ -24,7 +25,8 @@ from corral.gfs.ops.glimpses import Glimpses
 from corral.gfs.space.families import Families
 
 SUFFIXES: Final = (b".raw", b".qcow2", b".img", b".vmdk")
-SNAPSHOTS: Final = ".raw.snapshots/"  # deploy/CorralPlugin.pm keeps the snapshots of an image in such a directory.
+# The snapshots of guests lie at the root. deploy/CorralPlugin.pm keeps those of an image in a directory beside it.
+SNAPSHOTS: Final = re.compile(r"^/\.snapshots/|\.raw\.snapshots/")
 ENTRIES_MAX: Final = 50_000
 DIRECTORIES_MAX: Final = 5_000
 LARGEST: Final = 10
@@ -64,7 +66,7 @@ class Inventories:
                 public |= {image.path} if is_public else set()
         self._headers = {place: header for place, header in self._headers.items() if place in images}
         # No guest writes a snapshot, so it counts only for the shared space.
-        disks = [image for image in images.values() if SNAPSHOTS not in image.path]
+        disks = [image for image in images.values() if not SNAPSHOTS.search(image.path)]
         largest = nlargest(LARGEST, disks, key=lambda image: (image.allocated, image.size))
         provisioned = sum(image.size for image in disks)
         inventory = Inventory(len(disks), provisioned, await self._shared(), largest, self._is_whole)

@@ -28,3 +28,14 @@ def test_an_image_in_another_directory_of_snapshots_counts():
     m.write("old.snapshots/disk.raw", b"a" * SIZE)
     found, _ = m.run(m.fs.inventories.take())
     assert (found.images, found.provisioned) == (1, SIZE)
+
+
+def test_the_snapshots_of_guests_are_left_out_only_at_the_root():
+    m = Mounted()
+    for directory in (".snapshots", ".snapshots/web", "home", "home/.snapshots"):
+        m.mkdir(directory)
+    m.write("home/.snapshots/disk.raw", b"a" * SIZE)
+    clone_whole(m, "home/.snapshots/disk.raw", ".snapshots/web/disk.raw")
+    found, _ = m.run(m.fs.inventories.take())
+    assert (found.images, found.provisioned, found.shared) == (1, SIZE, SIZE)
+    assert [image.path for image in found.largest] == ["/home/.snapshots/disk.raw"]
