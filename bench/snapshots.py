@@ -1,0 +1,139 @@
+"""The cost of snapshots for a guest, beside XFS with reflinks (root).
+
+python -m bench.snapshots [--extents 1000000] [--runs 3] [--rows pause age list]
+
+pause   A guest writes 4 KiB at random all the time, with 32 requests in flight. The pause is the time of the last
+        step of a clone, for which a snapshot stops the guest. On XFS that is the whole reflink.
+age     An image of 1 GiB gets 100 snapshots, of which 24 are kept. Its guest rewrites 1,000 places between two.
+list    `corral snapshot list` on another node than the one that has written the manifests.
+"""
+
+import argparse
+import os
+import subprocess
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Final
+
+from bench import common
+from bench.aged import SIZE, WRITES, xfs
+from bench.common import Results, Row
+from bench.guests import fill, fio, fragmented, removed, written_cluster
+from bench.peers import PAGE
+from msgspec.structs import replace
+
+import corral
+from corral.guests.snapshots import directories
+from corral.guests.snapshots.manifest import encode
+from corral.guests.snapshots.subject import GUEST, Subject
+
+READS: Final = "--rw=randread --bs=4k --iodepth=32"
+SNAPSHOTS: Final = 100
+KEPT: Final = 24
+GUESTS: Final = 500
+EACH: Final = 30
+
+
+@contextmanager
+def guest(image: Path) -> Iterator[None]:
+    """Overwrites the blocks of a fragmented image, so that it keeps its extents."""
+    options = f"--name=guest --thread --direct=1 --ioengine=libaio --time_based --runtime=1h {WRITES} --blockalign=8k"
+    with subprocess.Popen(["fio", *options.split(), "--norandommap", f"--filename={image}"], stdout=-3) as running:
+        try:
+            time.sleep(2)
+            yield
+            if running.poll() is not None:
+                raise SystemExit("the guest has ended early")
+        finally:
+            running.terminate()
+
+
+def pause(mount: Path, plain: Path, extents: int, runs: int) -> list[Row]:
+    last = Row(f"the pause for a snapshot of {extents:,} extents", "ms", 300, "XFS")
+    whole = Row("the preparation of that snapshot", "s")
+    with removed([each / "image.raw" for each in (mount, plain)]) as (ours, theirs):
+        for image in (ours, theirs):
+            fragmented(image, extents)
+        for _ in range(runs):
+            with guest(theirs), removed([theirs.with_name("clone.raw")]) as (target,):
+                began = time.perf_counter()
+                subprocess.run(["cp", "--reflink=always", theirs, target], check=True)
+                beside = time.perf_counter() - began
+            with guest(ours), corral.Clone(ours, ours.with_name("clone.raw")) as clone:
+                began = time.perf_counter()
+                while not clone.prepare():
+                    pass
+                whole.add((prepared := time.perf_counter()) - began)
+                clone.finish()
+                last.add(1000 * (time.perf_counter() - prepared), beside=1000 * beside)
+    return [last, whole]
+
+
+def age(mount: Path) -> list[Row]:
+    reads = Row(f"random reads after {SNAPSHOTS} snapshots, with {KEPT} kept", "/s", 0.8, "a new image", True)
+    writes = Row(f"random writes while {KEPT} snapshots are deleted", "/s", 0.8, "the same before", True)
+    (mount / "aged").mkdir()
+    subject = directories.subject_of(str(mount / "aged"), {"home": str(mount)})
+    with removed([fill(mount / name, SIZE) for name in ("aged/image.raw", "new.raw")]) as (image, new):
+        for _ in range(SNAPSHOTS):
+            directories.create(subject, "", {"last": KEPT}, "", "")
+            fio([image], f"{WRITES} --number_ios=1000", 60, once=True)
+        reads.add(fio([image], READS, 5).rate, beside=fio([new], READS, 5).rate)
+        fio([image], "--rw=write --bs=1m", 600, once=True)  # Otherwise the guest would copy less with each second.
+        before = fio([image], WRITES, 5).rate
+        with ThreadPoolExecutor(1) as pool:
+            during = pool.submit(fio, [image], WRITES, 5)
+            for snapshot in subject.manifests():
+                subject.delete(snapshot)
+        writes.add(during.result().rate, beside=before)
+    subject.unlock()
+    return [reads, writes]
+
+
+def listing(mount: Path, socket: Path) -> list[Row]:
+    """Only the manifests are written, because this command reads no other file."""
+    (mount / "one").mkdir()
+    (mount / "one/image.raw").write_bytes(bytes(PAGE))
+    directories.create(model := directories.subject_of(str(mount / "one"), {"home": str(mount)}), "", None, "", "")
+    model.unlock()
+    (manifest,) = model.listing().snapshots
+    for number in range(GUESTS):
+        (place := Subject(f"{GUEST}{number}", model.mounts).place("home")).mkdir()
+        for each in (
+            replace(manifest, id=f"20270101T0000{it:02}Z-00000000", subject=f"g{number}") for it in range(EACH)
+        ):
+            (place / f"{each.id}@home").mkdir()
+            (place / f"{each.id}.manifest").write_bytes(encode(each))
+    os.sync()
+    rows = [Row(f"`list` of {GUESTS} guests with {EACH} snapshots, {when}", "s", 2) for when in ("first", "again")]
+    for row in rows:
+        began = time.perf_counter()
+        common.corral("--socket", str(socket), "snapshot", "list")
+        row.add(time.perf_counter() - began)
+    return rows
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--extents", type=int, default=1_000_000)
+    parser.add_argument("--runs", type=int, default=3)
+    parser.add_argument("--rows", nargs="+", choices=("pause", "age", "list"), default=("pause", "age", "list"))
+    parser.add_argument("--json", type=Path, help="write the results to this file")
+    arguments, results = parser.parse_args(), Results("snapshots")
+    size = max(6 * SIZE, 4 * PAGE * arguments.extents)
+    with xfs(2 * size) as plain, written_cluster(size, plain) as layout:
+        mount = layout.node(1).mount
+        if "pause" in arguments.rows:
+            results.add(*pause(mount, plain, arguments.extents, arguments.runs))
+        if "age" in arguments.rows:
+            results.add(*age(mount))
+        if "list" in arguments.rows:
+            results.add(*listing(mount, layout.node(2).socket))
+    results.write(arguments.json)
+
+
+if __name__ == "__main__":
+    main()
