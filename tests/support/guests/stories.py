@@ -283,7 +283,8 @@ async def a_guest_obeys_a_shutdown_of_its_host_after_the_service_has_crashed(wor
             await asyncio.sleep(25)
             with faults.keeper_crashes(world, world.hosts[1]):
                 await asyncio.sleep(30)
-    await runs_within(world, "g", 410)
+        await asyncio.sleep(5)
+    await runs_within(world, "g", 60)
 
 
 async def a_damaged_record_starts_nothing_and_keeps_the_self_fencing(world):
