@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+import corral
 from corral import sync
 from corral.fuse.ioctl import cloning
 from tests.integration.commands import command
@@ -107,6 +108,23 @@ def test_the_command_names_the_reason_and_leaves_no_file(mounted: Mounted, tmp_p
         assert done.returncode == 1
         assert reason in done.stderr
         assert target.name == "pipe" or not target.exists()
+
+
+def test_an_unfinished_clone_has_no_name_and_outlasts_a_restart_of_the_mount(mounted: Mounted) -> None:
+    one = mounted.mount(1)
+    cloning.clone(one / "template", one / "running")
+    with opened(one / "running", os.O_DIRECT) as guest, corral.Clone(one / "running", one / "later") as clone:
+        while not clone.prepare():
+            pass
+        write_direct(guest, PAGE, b"x" * PAGE)
+        command("node", "restart", "1", f"--dir={mounted.layout.root}")
+        clone.finish()
+        write_direct(guest, 0, b"y" * PAGE)
+        assert not (one / "later").exists()
+        assert clone.keep() == len(CONTENT)
+    assert (mounted.mount(2) / "later").read_bytes() == CONTENT[:PAGE] + b"x" * PAGE + CONTENT[2 * PAGE :], "GFS-158"
+    with pytest.raises(corral.ClusterError, match="Bad file descriptor"):
+        clone.finish()
 
 
 def test_a_mark_outlasts_a_restart_of_the_mount(mounted: Mounted) -> None:

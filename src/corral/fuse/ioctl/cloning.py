@@ -211,6 +211,7 @@ class Clone:
             self._has_name = False
             with suppress(OSError):
                 os.unlink(self._target)
+        self._reader = self._writer = -1  # Other files may get these descriptors.
         self._files.close()
 
     def __enter__(self) -> Self:
