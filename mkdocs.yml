@@ -163,7 +163,7 @@ nav:
           - Process groups: docs/internals/design/groups.md
           - Ports and services: docs/internals/design/ports.md
           - The restart of guests: docs/internals/design/guests.md
-          - Snapshots: docs/internals/design/snapshots.md
+          - Snapshots: docs/internals/snapshots.md
           - Replicated recipes: docs/internals/design/replicas.md
           - The filesystem: docs/internals/design/gfs.md
           - Record locks: docs/internals/design/record-locks.md

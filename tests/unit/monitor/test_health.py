@@ -239,7 +239,12 @@ FAULTS = [
     ("NOT_CHECKED", with_guest(service=1), 2, "systemctl try-restart 'corral-guests@*'"),
     ("GUEST_MISPLACED", with_guest(hosts=(1,)), 2, "corral guest migrate -- " + shell_word("it's <b>")),
     ("GUEST_EDIT_KEPT", with_guest(finding=Finding("edit", "/var/lib/web.xml", ("web",))), 2, "rm /var/lib/web.xml"),
-    ("GUEST_SNAPSHOT_FAILED", with_guest(finding=Finding("snapshot", "it is full", ("web",))), 2, "snapshot list"),
+    (
+        "GUEST_SNAPSHOT_FAILED",
+        with_guest(finding=Finding("snapshot", "it is full", ("web",))),
+        2,
+        "corral snapshot list --quick -- web",
+    ),
     (
         "NOTICE_FAILED",
         on_2(condition={"statuses": (KeptStatus("corral:notices", b'{"sent":{"since":0},"error":"no mail"}', True),)}),

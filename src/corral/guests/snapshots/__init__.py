@@ -1,4 +1,4 @@
-"""Snapshots of protected guests and of directories, made of clones (docs/internals/design/snapshots.md).
+"""Snapshots of protected guests and of directories, made of clones (docs/internals/snapshots.md).
 
 A *subject* is the guest or the directory of which snapshots are made. SNAP-1 to SNAP-4 are invariants
 (docs/internals/invariants.md). These are the modules:

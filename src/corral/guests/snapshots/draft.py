@@ -33,7 +33,7 @@ class Source(NamedTuple):
 
 def _owner_of(descriptor: int) -> Owner:
     status, xattrs = os.fstat(descriptor), {}
-    with suppress(OSError):  # A filesystem of an earlier version has none.
+    with suppress(OSError):  # A mount without Capability.XATTRS has none.
         names = (name for name in os.listxattr(descriptor) if name.startswith(XATTRS) and name.isprintable())
         xattrs = {name: os.getxattr(descriptor, name) for name in names}
     return Owner(status.st_uid, status.st_gid, stat.S_IMODE(status.st_mode), xattrs)
