@@ -116,8 +116,8 @@ def test_the_commands_surround_the_last_step_and_a_failure_leaves_no_snapshot(im
     assert Path(images.listed()["good"]["files"][str(images.path(2) / "small")]).read_bytes() == b"2"
     assert "--before has failed" in images.refused("create", "--before", "false", "--after", f"touch {mark}")
     mark.unlink()
-    late = f"(sleep 1; rm {mark}) & kill $PPID; wait"
-    images.refused("create", "--before", late, "--after", f"kill $PPID; touch {mark}; sleep 2")
+    late = f"(until rm {mark} 2>&-; do sleep 0.1; done) & kill $PPID; wait"
+    images.refused("create", "--before", late, "--after", f"kill $PPID; touch {mark}; sleep 1")
     assert mark.exists()
     assert "--after has failed" in images.refused("create", "--after", "false")
     assert [*images.listed()] == ["good"]

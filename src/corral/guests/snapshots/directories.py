@@ -4,8 +4,9 @@ import hashlib
 import os
 import signal
 import subprocess
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import closing, suppress
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
@@ -17,6 +18,7 @@ from corral.guests.snapshots.subject import Subject
 
 COMMAND_S: Final = 300
 CATCH_UP_S: Final = 1
+POLL_S: Final = 0.005  # A guest may stand still meanwhile.
 SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 INTERRUPTED: Final = "a restore of it was interrupted; repeat `corral snapshot restore`"
 
@@ -49,25 +51,30 @@ def _sources(subject: Subject) -> list[Source]:
     return sorted(found)
 
 
-def _run(option: str, command: str) -> None:
+def _run(option: str, command: str, interruptions: Sequence[int] = ()) -> None:
     """A command that is interrupted or late ends with all its children, so none of them acts after the next one."""
+    deadline = time.monotonic() + COMMAND_S
     with subprocess.Popen(command, shell=True, stdout=2, start_new_session=True) as shell:
-        try:
-            status = shell.wait(COMMAND_S)
-        except subprocess.TimeoutExpired:
-            raise ClusterError(f"the command of {option} has not ended in {COMMAND_S} s") from None
-        finally:
-            if shell.returncode is None:
+        while shell.poll() is None and not interruptions and time.monotonic() < deadline:
+            time.sleep(POLL_S)
+        if (status := shell.returncode) is None or interruptions:
+            with suppress(ProcessLookupError):
                 os.killpg(shell.pid, signal.SIGKILL)
+    if interruptions:
+        raise KeyboardInterrupt
+    if status is None:
+        raise ClusterError(f"the command of {option} has not ended in {COMMAND_S} s")
     if status:
         raise ClusterError(f"the command of {option} has failed with the status {status}")
 
 
-def _run_after(command: str) -> None:
-    """No signal ends this command, because it probably continues a guest."""
-    handlers = {number: signal.signal(number, lambda *_: None) for number in SIGNALS}
+@contextmanager
+def _noting_signals() -> Iterator[list[int]]:
+    """Yields the signals that arrive. An exception in their place could come while a command starts, and lose it."""
+    arrived: list[int] = []
+    handlers = {number: signal.signal(number, lambda got, _: arrived.append(got)) for number in SIGNALS}
     try:
-        _run("--after", command)
+        yield arrived
     finally:
         for number, handler in handlers.items():
             signal.signal(number, handler)
@@ -78,12 +85,14 @@ def _take(subject: Subject, name: str, rule: retention.Rule | None, before: str 
         draft.prepare(sources)
         try:
             if before:
-                _run("--before", before)
+                with _noting_signals() as arrived:
+                    _run("--before", before, arrived)
                 draft.prepare(_sources(subject), CATCH_UP_S)
             draft.finish(_sources(subject))
         finally:
             if after:
-                _run_after(after)
+                with _noting_signals():  # No signal ends this command, because it probably continues a guest.
+                    _run("--after", after)
         (mountpoint,) = subject.mounts.values()
         return draft.commit(str(subject.original().relative_to(mountpoint)), "commands" if before else "each file")
 
