@@ -192,14 +192,14 @@ class LocalCluster:
         corrald = self.corrald(node)
         if corrald is not None:
             processes.end([corrald], grace=4 * self.config.recover_ns / 1e9)
-            self._require_ended(node, corrald)
+            self.require_ended(node, corrald)
         self._sweep(node)
 
-    def _require_ended(self, node: NodeId, killed: ProcessId) -> None:
-        """Raises ClusterError if a killed corrald stays. It keeps its pid file then, so that no second one starts."""
-        if processes.is_alive(killed):
-            self.progress(f"waiting for the end of the killed corrald of node {node}, which probably waits for a disk")
-            if processes.wait_gone([killed], KILLED_SECONDS):
+    def require_ended(self, node: NodeId, killed: ProcessId) -> None:
+        """Waits for all threads of a corrald that has died or was killed. Raises ClusterError if one stays."""
+        if processes.wait_gone([killed], ANSWER_SECONDS, processes.has_threads):
+            self.progress(f"waiting for the end of the corrald of node {node}, which probably waits for a disk")
+            if processes.wait_gone([killed], KILLED_SECONDS, processes.has_threads):
                 raise ClusterError(
                     f"corrald of node {node} (pid {killed.pid}) does not end after SIGKILL; check the disk of "
                     f"{self.layout.root}, and repeat the command"
@@ -390,7 +390,7 @@ class LocalCluster:
                     break
         processes.kill(processes.wait_gone(running.values(), grace))
         for node, corrald in running.items():
-            self._require_ended(node, corrald)
+            self.require_ended(node, corrald)
 
     def _has_seen_leave(self, observer: NodeId, node: NodeId) -> bool:
         """Returns whether the observer has a view without the node, and has no recovery to finish in that view."""

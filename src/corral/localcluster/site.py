@@ -84,8 +84,10 @@ class LocalHost(Place):
         corrald = self._cluster.corrald(self._node)
         result = step.run(self)
         # It closes its socket before its process ends, and has none between two incarnations.
-        if isinstance(step, Leave) and corrald is not None and processes.wait_gone([corrald], processes.END_SECONDS):
-            self.stop()
+        if isinstance(step, Leave) and corrald is not None:
+            if processes.wait_gone([corrald], processes.END_SECONDS):
+                self.stop()
+            self._cluster.require_ended(self._node, corrald)
         return result
 
     def mount(self, share: Share) -> None:

@@ -120,6 +120,15 @@ def is_alive(process: ProcessId) -> bool:
     return False
 
 
+def has_threads(process: ProcessId) -> bool:
+    """A process that has died keeps its files and ports open until its last thread has ended."""
+    with contextlib.suppress(OSError):
+        return is_alive(process) or (
+            start_time(process.pid) == process.start and len(os.listdir(f"/proc/{process.pid}/task")) > 1
+        )
+    return False
+
+
 def was_killed(process: ProcessId) -> bool:
     """Returns whether this command started the process, and SIGKILL ended it."""
     return not is_alive(process) and process in _killed
@@ -139,13 +148,15 @@ def send(process: ProcessId, number: signal.Signals) -> None:
         os.close(pidfd)
 
 
-def wait_gone(processes: Iterable[ProcessId], seconds: float) -> list[ProcessId]:
-    """Returns the processes that are still alive after that time."""
+def wait_gone(
+    processes: Iterable[ProcessId], seconds: float, remains: Callable[[ProcessId], bool] = is_alive
+) -> list[ProcessId]:
+    """Returns the processes that remain after that time."""
     deadline = time.monotonic() + seconds
-    left = [process for process in processes if is_alive(process)]
+    left = [process for process in processes if remains(process)]
     while left and time.monotonic() < deadline:
         select.select([], [], [], 0.01)
-        left = [process for process in left if is_alive(process)]
+        left = [process for process in left if remains(process)]
     return left
 
 

@@ -29,6 +29,7 @@ from corral.cli.setup import local
 from corral.client.corrald import CorraldClient
 from corral.config.schema import load
 from corral.deploy.adapters import units as unit
+from corral.deploy.steps.requests import Leave
 from corral.fuse import mounting
 from corral.fuse.ioctl import journals
 from corral.fuse.mounttable import MountEntry
@@ -39,6 +40,7 @@ from corral.localcluster import underlay
 from corral.localcluster.cluster import LocalCluster
 from corral.localcluster.layout import Layout, make
 from corral.localcluster.mounts import Mounts
+from corral.localcluster.site import LocalHost
 from corral.monitor import ownmounts
 from corral.mount import control as mounts
 from corral.mount import images, processes, repairs
@@ -402,6 +404,23 @@ def test_a_node_that_ends_during_the_command_is_started_again(made, monkeypatch)
         cluster.kill(1)
 
 
+LAST_THREAD = """
+import ctypes, os, sys, threading, time
+threading.Thread(target=lambda: (sys.stdin.readline(), time.sleep(0.3), os._exit(0))).start()
+sys.stdin.readline()
+ctypes.CDLL(None).pthread_exit(None)
+"""
+
+
+def test_a_local_corrald_has_left_when_its_last_thread_has_ended(made, monkeypatch):
+    """The first thread is a zombie before that, while the others keep the files and ports open."""
+    with subprocess.Popen([sys.executable, "-c", LAST_THREAD], stdin=subprocess.PIPE, bufsize=0) as child:
+        made.node(1).pid.write_text(f"{child.pid} {start_time(child.pid)} {boot_id()}")
+        monkeypatch.setattr(Leave, "work", lambda *_: child.stdin.close())
+        LocalHost(LocalCluster(made, made.load(), print), 1).perform(Leave())
+        assert child.poll() == 0
+
+
 @pytest.mark.parametrize("end", [lambda cluster: cluster.stop(1), LocalCluster.down], ids=["stop", "down"])
 def test_a_corrald_that_outlasts_its_kill_is_not_called_stopped(made, monkeypatch, end):
     """A process that waits for a disk ignores all signals."""
@@ -410,7 +429,7 @@ def test_a_corrald_that_outlasts_its_kill_is_not_called_stopped(made, monkeypatc
     cluster = LocalCluster(made, made.load(), said.append)
     with monkeypatch.context() as patch:
         patch.setattr(processes, "send", lambda *_: None)
-        patch.setattr(processes, "wait_gone", lambda chosen, _, wait=processes.wait_gone: wait(chosen, 0))
+        patch.setattr(processes, "wait_gone", lambda chosen, _, *by, wait=processes.wait_gone: wait(chosen, 0, *by))
         with pytest.raises(ClusterError, match=f"pid {stuck.pid}. does not end after SIGKILL"):
             end(cluster)
     assert "probably waits for a disk" in said[-1]
