@@ -93,6 +93,8 @@ from corral.gfs.space.superblocks import FeatureSwitch, Superblocks
 from corral.gfs.space.totals import Totals
 from corral.gfs.volume import Volume
 
+ROUND_SECONDS: Final = 5  # An unmount that frees files waits so long at a closed gate.
+
 
 @final
 class GfsFilesystem:
@@ -326,8 +328,10 @@ class GfsFilesystem:
             if self.verdict.task is not None and not self.verdict.task.done():
                 await self._ended(self.verdict.task)
             await self.superblocks.stop()
+            await self._finish_freeing()
             if not volume.locks.table.gate_closed and volume.changes.level == OPEN:
                 await self._ended(volume.world.spawn(self._let_go(), "gfs: free what was open"))
+                await self._finish_freeing()  # A round may have cancelled that task.
             await volume.drain()
             self.commits.stop()  # operations under way may have begun a transaction
             if not self.freezing.is_frozen:
@@ -345,6 +349,13 @@ class GfsFilesystem:
         except OSError as error:
             # Another node will replay the journal.
             volume.withdraw(f"cannot be unmounted in order: {error.strerror or error}")
+
+    async def _finish_freeing(self) -> None:
+        """Waits for the removed files, also across a short round. No other mount looks for them after an unmount."""
+        volume, closed = self.volume, 0
+        while volume.freeing and not volume.refuses() and closed < ROUND_SECONDS:
+            await volume.wait_freed(SECOND)
+            closed = closed + 1 if volume.locks.table.gate_closed else 0
 
     async def _let_go(self) -> None:
         """Frees the files without names that were open here, and publishes the totals. If this is interrupted, the next

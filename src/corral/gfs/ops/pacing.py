@@ -46,7 +46,7 @@ class Pacing:
             turn = self._next_turn = max(self._next_turn, world.now()) + min(SLOWER * worked_ns, REST_MAX)
             while world.now() < turn and self._has_time(inode):
                 await world.sleep_until(min(turn, world.now() + LOOK))
-        if self._volume.changes.level != OPEN:  # GFS-175
+        if self._volume.changes.level != OPEN or self._volume.refuses():  # GFS-175
             raise Deferred
 
     def _has_time(self, inode: Inode) -> bool:

@@ -23,11 +23,11 @@ def wait(m, ms):
     m.run(m.volume.world.sleep_until(m.volume.world.now() + ms * MILLISECOND))
 
 
-def removing(monkeypatch, flags=O_RDWR | O_DIRECT, reserved=1):
-    """Returns a mount that has begun to free a clone, and that clone. Each run of its extent takes a millisecond."""
+def removing(monkeypatch, flags=O_RDWR | O_DIRECT, reserved=1, ms=1):
+    """Returns a mount that has begun to free a clone, and that clone. Each run of its extent takes `ms`."""
 
     async def slowly(*arguments, release=Sharing._release_last):
-        await m.volume.world.sleep_until(m.volume.world.now() + MILLISECOND)
+        await m.volume.world.sleep_until(m.volume.world.now() + ms * MILLISECOND)
         return await release(*arguments)
 
     m = Mounted(8192)
@@ -80,4 +80,26 @@ def test_the_rests_end_when_the_filesystem_becomes_nearly_full(monkeypatch):
     m, _ = removing(monkeypatch)
     fallocate(m, "other", 0, m.run(m.fs.totals.usage()).blocks_available * 95 // 100, 0)
     wait(m, 500)
+    assert m.volume.counts["reclaimed"] == 1
+
+
+def test_an_unmount_without_quorum_ends_the_freeing_before_it_closes_the_journal(monkeypatch):
+    m, clone = removing(monkeypatch, ms=200)
+    m.fs.stop()
+    m.run(m.fs.destroy())
+    left = clone.blocks
+    wait(m, 2000)
+    assert clone.blocks == left > EXTENTS
+    m.mount()
+    wait(m, 60_000)
+    assert m.volume.counts["reclaimed"] == 1
+    m.unmount_clean()
+
+
+def test_an_unmount_frees_a_removed_clone_although_another_node_comes_or_goes(monkeypatch):
+    m, _ = removing(monkeypatch, ms=200)
+    world = m.volume.world
+    m.fs.stop()
+    world.call_at(world.now() + 2 * SECOND, m.fs.finish)
+    m.unmount_clean()
     assert m.volume.counts["reclaimed"] == 1
