@@ -33,11 +33,12 @@ class Freeing:
         extents = inode.extents
         if extents is None:
             return
-        journal, steps, began = self.volume.journal, 0, 0
+        journal, steps, began, since = self.volume.journal, 0, 0, 0
         while True:
             steps += 1
             if pacing is not None and not steps % TURN_STEPS:
-                await pacing.give_way(inode, self.volume.world.now() - began)
+                since = since or self.volume.world.now()
+                await pacing.give_way(inode, self.volume.world.now() - began, since)
                 began = self.volume.world.now()
             last = await self.volume.last_extent(extents)
             if last is None or last[0] + last[2] <= end_block:

@@ -1,4 +1,5 @@
-"""Lets the freeing of a removed file give way to other work. A snapshot with a million extents takes a minute.
+"""Lets the freeing of a removed file give way to other work. That freeing visits each extent, of which a
+snapshot can have millions.
 
 GFS-175  The time for which a freeze or a planned restart waits does not grow with the extents of removed files.
 """
@@ -9,6 +10,7 @@ from typing import Final, final
 from corral.base.errors import ClusterError
 from corral.base.time import FOREVER, MILLISECOND, SECOND, Instant
 from corral.gfs.cache.inode import Inode
+from corral.gfs.disk.format import BlockDamaged
 from corral.gfs.locking.changes import OPEN
 from corral.gfs.locking.glock import EX
 from corral.gfs.space.allocation import Allocation
@@ -19,6 +21,7 @@ SLOWER: Final = 6  # A rest is so many times as long as the work before it.
 REST_MAX: Final = 20 * MILLISECOND
 COUNT_EVERY: Final = SECOND
 LOOK: Final = 100 * MILLISECOND
+SHARE: Final = 250 * MILLISECOND  # A mount works so long on a file for whose glock another node waits.
 
 
 class Deferred(Exception):
@@ -27,7 +30,8 @@ class Deferred(Exception):
 
 @final
 class Pacing:
-    """The removed clones of a mount with guests take turns, with a rest after each turn."""
+    """Slows down the freeing of large clones while guests run on this mount. A turn is a few steps of one file. The
+    rests after the turns of all files follow each other, so many files take no larger share of the time than one."""
 
     def __init__(self, allocation: Allocation) -> None:
         self._volume: Final = allocation.volume
@@ -36,8 +40,9 @@ class Pacing:
         self._next_count: Instant = 0
         self._has_room = True
 
-    async def give_way(self, inode: Inode, worked_ns: int) -> None:
-        """Ends a turn that has taken `worked_ns`, and waits for the next one. Raises Deferred."""
+    async def give_way(self, inode: Inode, worked_ns: int, since: Instant) -> None:
+        """Ends a turn that has taken `worked_ns`, and waits for the next one. The first turn of this file has ended at
+        `since`. Raises Deferred."""
         world = self._volume.world
         if self._has_time(inode) and world.now() >= self._next_count:
             self._next_count = FOREVER
@@ -46,7 +51,8 @@ class Pacing:
             turn = self._next_turn = max(self._next_turn, world.now()) + min(SLOWER * worked_ns, REST_MAX)
             while world.now() < turn and self._has_time(inode):
                 await world.sleep_until(min(turn, world.now() + LOOK))
-        if self._volume.changes.level != OPEN or self._volume.refuses():  # GFS-175
+        is_awaited = inode.glock.demote != EX and world.now() >= since + SHARE  # That node cannot restart meanwhile.
+        if self._volume.changes.level != OPEN or self._volume.refuses() or is_awaited:  # GFS-175
             raise Deferred
 
     def _has_time(self, inode: Inode) -> bool:
@@ -58,7 +64,7 @@ class Pacing:
         return is_large_clone and bool(volume.grants.by_file) and 0 < len(volume.freeing) <= BACKLOG_MAX
 
     async def _count_room(self) -> None:
-        with suppress(OSError, ClusterError):
+        with suppress(OSError, ClusterError, BlockDamaged):
             usage = await self._totals.usage()
             self._has_room = 10 * usage.blocks_available > usage.blocks
         self._next_count = self._volume.world.now() + COUNT_EVERY

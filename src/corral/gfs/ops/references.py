@@ -166,7 +166,7 @@ class References:
         try:
             await self._reclaim(inode)
         except Deferred:
-            self._due.append((inode.number, inode.formal))
+            self._reclaim_soon(inode)
         except Damaged:
             volume.counts["reclaim_failed"] = volume.counts.get("reclaim_failed", 0) + 1  # A repair frees the rest.
         finally:

@@ -1,16 +1,19 @@
 """The freeing of a removed clone gives way to a freeze and to guests (GFS-175)."""
 
+from random import Random
+
 import pytest
 
 from corral.api.gfs import FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, O_DIRECT, O_RDWR, ROOT
 from corral.base.time import MILLISECOND, SECOND
 from corral.gfs.ops import freeing, pacing
 from corral.gfs.ops.sharing import Sharing
-from tests.support.engines.gfs.nodes import ME
+from corral.gfs.volume import Volume
+from tests.support.engines.gfs.nodes import ME, Cluster
 from tests.support.gfs.aged import fallocate
 from tests.support.gfs.clones import clone_whole, inode_of
 from tests.support.gfs.mounted import Mounted
-from tests.support.gfs.world import BLOCK
+from tests.support.gfs.world import BLOCK, World
 from tests.support.plants import source
 from tests.support.plants.beside import caught_by
 
@@ -103,3 +106,34 @@ def test_an_unmount_frees_a_removed_clone_although_another_node_comes_or_goes(mo
     world.call_at(world.now() + 2 * SECOND, m.fs.finish)
     m.unmount_clean()
     assert m.volume.counts["reclaimed"] == 1
+
+
+def test_a_node_that_finds_a_removed_file_does_not_wait_until_another_one_has_freed_it(monkeypatch):
+    async def slowly(*arguments, last_extent=Volume.last_extent):
+        await world.sleep_until(world.now() + 100 * MILLISECOND)
+        return await last_extent(*arguments)
+
+    async def run():
+        await cluster.begin(2)
+        one, two = (each.filesystem for each in cluster.nodes)
+        entry, opened = await one.create(ROOT, b"image", 0o100600, O_RDWR, ME)
+        for block in range(0, 2 * EXTENTS, 2):
+            await one.fallocate(entry.ino, opened.handle, block * BLOCK, BLOCK, 0)
+        await one.release(entry.ino, opened.handle, None)
+        monkeypatch.setattr(Volume, "last_extent", slowly)
+        await one.unlink(ROOT, b"image", ME)
+        one.forget(entry.ino, 1)
+        world.spawn(two.references.scan_unlinked(), "scan")
+        await world.sleep_until(began := world.now() + 2 * SECOND)
+        await two.freezing.drain()
+        assert world.now() - began < SECOND, "GFS-175"
+        await two.freezing.thaw()
+        await world.sleep_until(began + 20 * SECOND)
+        assert one.volume.counts["reclaimed"] + two.volume.counts["reclaimed"] == 1
+        await cluster.unmount()
+        await cluster.check()
+
+    monkeypatch.setattr(freeing, "TURN_STEPS", 2)
+    monkeypatch.setattr(freeing, "STEP_EXTENTS", 1)
+    cluster = Cluster(world := World(Random(1), delay=True), Random(2))
+    world.run(run())
