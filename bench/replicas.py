@@ -4,7 +4,8 @@ python -m bench.replicas [--gib 20] [--extents 1000000] [--runs 3] [--rows first
 
 first    An image is half holes and half random data. `ssh cat` copies a file with only that data, and syncs it.
 changes  1 % of a full image is rewritten at random in blocks of 4 KiB. `rsync --inplace` gets the same snapshot through
-         the same ssh. restic has a local repository on that XFS. The limited transfer runs beside a guest that reads.
+         the same ssh. restic has a local repository on that XFS. These two run only once. A transfer without changes
+         stands beside a bare `cp --reflink` of its point through ssh. The limited one runs beside a guest that reads.
 memory   The peak of the sender and of a local receiver, for a difference of an image of 1 TiB.
 
 Each time is that of the whole command. It needs four times the image's size as space, and an hour.
@@ -82,24 +83,33 @@ def changes(image: Path, site: Site, size: int, runs: int) -> list[Row]:
         fio([image], f"{WRITES} --refill_buffers --number_ios={size // PAGE // 100}", 3600, once=True)
         return snapshot(image)
 
+    def unchanged(row: Row) -> None:
+        snapshot(image)
+        seconds, sent = send(image, site.target)
+        clone = tempfile.mkdtemp(dir=site.directory)
+        row.add(seconds, beside=timed("ssh", HOST, "cp", "-r", "--reflink=always", sent["point"], clone)[0])
+
     def restic(*words: object) -> float:
         return timed("restic", "--quiet", "--no-cache", "--repo", site.directory / "restic", *words)[0]
 
     name = f"a transfer after 1 % of {size >> 30} GiB has changed"
     by_rsync, by_restic = (Row(f"{name}, beside {peer}", "s", 0.2, peer, True) for peer in ("rsync", "restic"))
-    traffic, same = Row("its bytes, of the changed ones", "times", 1.2), Row("a transfer without changes", "s", 1)
+    traffic = Row("its bytes, of the changed ones", "times", 1.2)
+    new, aged = (Row(f"a transfer without changes, after {it}", "s", 1, "ssh cp") for it in ("the first", "changes"))
     guest = Row("random reads of a guest during a transfer at 1 MiB/s", "/s", 0.8, "the same before", True)
     fio([sparse(image, size)], f"{FILL} --rw=write", 3600, once=True)
     snapshot(image)
     point = send(image, site.target)[1]["point"]
+    for _ in range(runs):
+        unchanged(new)
     subprocess.run(["cp", "-r", "--reflink=always", f"{point}/files", site.directory / "rsync"], check=True)
     for _ in range(runs):
         clone = rewritten()
         seconds, sent = send(image, site.target)
         traffic.add(sent["traffic"] / (size / 100))
-        by_rsync.add(seconds, beside=timed("rsync", "--inplace", "--fsync", clone, f"{site.target}/rsync/")[0])
-        snapshot(image)
-        same.add(send(image, site.target)[0])
+        by_rsync.add(seconds)
+        by_rsync.beside = by_rsync.beside or [timed("rsync", "--inplace", "--fsync", clone, f"{site.target}/rsync/")[0]]
+        unchanged(aged)
     rewritten()
     before = fio([image], READS, seconds := min(10, size / 200 / MIB)).rate
     with ThreadPoolExecutor(1) as pool:
@@ -115,7 +125,7 @@ def changes(image: Path, site: Site, size: int, runs: int) -> list[Row]:
     restic("backup", snapshot(image))
     by_restic.runs, by_restic.beside = by_rsync.runs, [restic("backup", rewritten())]
     clear(site)
-    return [by_rsync, by_restic, traffic, same, guest]
+    return [by_rsync, by_restic, traffic, new, aged, guest]
 
 
 def memory(image: Path, site: Site, extents: int) -> list[Row]:
