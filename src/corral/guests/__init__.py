@@ -29,6 +29,7 @@ GUEST-1 to GUEST-9 are invariants (docs/internals/invariants.md). These are the 
                  qcow2       the headers of qcow2 images
                  ledger      the local notes about guests that run here
                  durable     the replacement of small files
+                 sparse      the data and the holes of a file
                  hypervisor  libvirt
                  qemu        the processes of QEMU
                  tpm         the lock of swtpm

@@ -219,7 +219,8 @@ def scheduled(guest: Guest, schedule: Schedule | None) -> Guest:
 
 
 def sending_host(guest: Guest, hosts: Iterable[Host]) -> int:
-    """Returns the node that sends the snapshots of a guest, or 0. A stopped guest may have no home that works."""
+    """Returns the node that sends the snapshots of a guest, or 0. That is its home. If the guest is stopped and its
+    home cannot read its datastores, it is the lowest host that can."""
     if guest.runners:
         return guest.home
     needed = {*guest.definition.datastores}

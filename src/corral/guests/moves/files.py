@@ -5,7 +5,6 @@ file, and the hidden name proves later which file belongs to the move (MOVE-2).
 """
 
 import ctypes
-import errno
 import os
 import time
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator
@@ -24,6 +23,7 @@ from corral.guests.snapshots.draft import Source
 from corral.guests.snapshots.guestfiles import GuestFiles, marked
 from corral.guests.snapshots.owners import give, owner_of
 from corral.guests.snapshots.subject import Pinned, Subject, opened, sync
+from corral.guests.sparse import data_in
 
 HIDDEN: Final = ".corral-move-"
 SPARSE: Final = "trusted.corral.sparse"  # QEMU zeroes the holes of a raw image, which would otherwise allocate them.
@@ -354,14 +354,4 @@ def _resize_like(descriptor: int, model: os.stat_result) -> bool:
 
 
 def _parts(descriptor: int) -> Iterator[tuple[int, int]]:
-    """Yields the offset and the size of the parts of a file that have data."""
-    end = 0
-    while True:
-        try:
-            first = os.lseek(descriptor, end, os.SEEK_DATA)
-        except OSError as error:
-            if error.errno != errno.ENXIO:
-                raise
-            return
-        end = os.lseek(descriptor, first, os.SEEK_HOLE)
-        yield from ((offset, min(CHUNK, end - offset)) for offset in range(first, end, CHUNK))
+    return data_in(descriptor, 0, os.fstat(descriptor).st_size, CHUNK)

@@ -16,6 +16,7 @@ from blake3 import blake3
 
 from corral import ChangedRange, Clone, ClusterError
 from corral.guests.replicas.messages import CHUNK, HASH, PIECE, RANGES_MAX, Range, length_of, rounded_up
+from corral.guests.sparse import data_in, layout
 
 FICLONE: Final = 1 << 30 | 4 << 16 | 0x94 << 8 | 9
 PUNCH_HOLE: Final = 3  # This includes FALLOC_FL_KEEP_SIZE.
@@ -72,22 +73,6 @@ def pieces(ranges: Iterable[ChangedRange], at: int, size: int) -> Iterator[Piece
                 reads, holes, room, done = [], [], PIECE * CHUNK, at
     if done < size:
         yield Piece(rounded_up(size), reads, holes)
-
-
-def layout(descriptor: int, at: int, end: int) -> Iterator[ChangedRange]:
-    """Yields the data and the holes in a part of a file."""
-    while at < end:
-        try:
-            first = min(end, os.lseek(descriptor, at, os.SEEK_DATA))
-        except OSError as error:
-            if error.errno != errno.ENXIO:
-                raise
-            first = end
-        if first > at:
-            yield ChangedRange(at, first - at, has_data=False)
-        if (at := first) < end:
-            at = min(end, os.lseek(descriptor, first, os.SEEK_HOLE))
-            yield ChangedRange(first, at - first, has_data=True)
 
 
 def data_bytes(descriptor: int, end: int) -> int:
@@ -165,15 +150,8 @@ def write(descriptor: int, data: bytes | memoryview, at: int) -> None:
         data, at = data[count:], at + count
 
 
-def _data_in(descriptor: int, first: int, end: int) -> Iterator[tuple[int, int]]:
-    """Yields the offset and the length of the data in a part of a file, in steps that fit into memory."""
-    for offset, length, has_data in layout(descriptor, first, end):
-        for at in range(offset, offset + length * has_data, len(ZEROS)):
-            yield at, min(len(ZEROS), offset + length - at)
-
-
 def read_data(descriptor: int, first: int, end: int) -> Iterator[tuple[int, bytes]]:
-    return ((at, os.pread(descriptor, count, at)) for at, count in _data_in(descriptor, first, end))
+    return ((at, os.pread(descriptor, count, at)) for at, count in data_in(descriptor, first, end, len(ZEROS)))
 
 
 def punch(descriptor: int, first: int, end: int) -> None:
@@ -198,7 +176,7 @@ def duplicate(source: int, target: Path, tell: Tell) -> bool:
             fcntl.ioctl(file, FICLONE, source)
             return True
         file.truncate(size := os.fstat(source).st_size)
-        for at, count in _data_in(source, 0, size):
+        for at, count in data_in(source, 0, size, len(ZEROS)):
             tell(f"copies {target.name}: {at / size:.0%}")
             if len(data := os.pread(source, count, at)) < count:
                 raise OSError(errno.EIO, f"the original cannot be read from byte {at + len(data)} on", str(target))

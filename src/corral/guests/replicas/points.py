@@ -24,6 +24,7 @@ from corral.guests.replicas.messages import CHUNK, DISPUTE, HASH, KEY, Content, 
 from corral.guests.snapshots.manifest import Item, Manifest, decode
 from corral.guests.snapshots.retention import Rule
 from corral.guests.snapshots.subject import MANIFEST_MAX, opened
+from corral.guests.sparse import layout
 
 RULE: Final = "corral-keep"  # This file has the rule of a target, and shows that a directory is one.
 NOTE: Final = "point"
@@ -110,7 +111,7 @@ class Point:
     def has_data(self, path: str, end: int) -> bool:
         """Returns False if a chunk before `end` is missing or a hole, although its hash is not that of zeros."""
         with self.open(FILES, path) as file, self.open(HASHES, path) as hashes:
-            for offset, length, has_data in content.layout(file, 0, end):
+            for offset, length, has_data in layout(file, 0, end):
                 hole = hash_offset(rounded_up(offset)), hash_offset(offset + length)
                 if not has_data and not all(content.ZEROS.startswith(it) for _, it in content.read_data(hashes, *hole)):
                     return False

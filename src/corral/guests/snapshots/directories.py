@@ -74,7 +74,8 @@ def _wait(option: str, shell: "subprocess.Popen[bytes]", interruptions: Sequence
 
 @contextmanager
 def _noting_signals() -> Iterator[list[int]]:
-    """Collects SIGNALS in the yielded list. An exception from a handler could interrupt Popen, and lose its child."""
+    """Appends each of SIGNALS to the yielded list, in place of raising KeyboardInterrupt. That exception could leave
+    Popen after its fork, and nothing would end the new process then."""
     arrived: list[int] = []
     handlers = {number: signal.signal(number, lambda got, _: arrived.append(got)) for number in SIGNALS}
     try:

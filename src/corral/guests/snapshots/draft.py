@@ -33,7 +33,9 @@ class Source(NamedTuple):
 
 @final
 class Draft:
-    """Call `prepare`, `finish`, `commit` and always `close`. The caller has locked the subject on the datastores of
+    """A snapshot while it is made.
+
+    Call `prepare`, `finish`, `commit` and always `close`. The caller has locked the subject on the datastores of
     `sources`. Without a `name`, the snapshot is named after its time. With a retention `rule`, it is automatic."""
 
     def __init__(self, subject: Subject, sources: Sequence[Source], name: str, rule: retention.Rule | None) -> None:
