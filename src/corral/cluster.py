@@ -194,9 +194,9 @@ class Cluster(_Messaging):
         and ClusterError if corrald cannot read the mount tables."""
         return own_host.mount_changes(self._link, self._mount_waits)
 
-    async def set_status(self, name: str, data: bytes | None, *, valid: Seconds = 60) -> None:
+    async def set_status(self, name: str, data: bytes | None, *, valid: Seconds | None = 60) -> None:
         """Leaves a status with this node's corrald, or removes it with None. `corral health` warns unless it is set
-        again within `valid`. Only root and the user of corrald may call this."""
+        again within `valid`. Without that limit it is permanent. Only root and the user of corrald may call this."""
         await own_host.set_status(self._link, name, data, valid)
 
     async def statuses(self, name: str) -> dict[NodeId, ProgramStatus]:

@@ -81,7 +81,7 @@ async def fences(corrald: Askable) -> tuple[Fenced, ...]:
     return tuple(Fenced(each.node, each.incarnation, each.proof, each.at) for each in history)
 
 
-async def set_status(corrald: Askable, name: str, data: bytes | None, valid: Seconds) -> None:
+async def set_status(corrald: Askable, name: str, data: bytes | None, valid: Seconds | None) -> None:
     check_name(name, "the name of a status", NAME_MAX)
     if data is not None and len(data) > STATUS_MAX:
         raise OutOfRange(f"a status has at most {STATUS_MAX} bytes, not {len(data)}")

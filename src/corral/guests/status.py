@@ -47,13 +47,16 @@ class GuestStatus(msgspec.Struct, frozen=True):
     captured_at: int = 0
 
     def is_current(self, replica: Replica, now: float) -> bool:
-        """Returns whether a replica has no error, and is as new as its schedule promises. One without a schedule may
-        be a day old."""
-        if replica.error:
-            return False
+        """A replica with the last state of a stopped guest may have any age."""
         if self.captured_at and replica.time == self.captured_at:  # REPL-4
-            return True
-        return bool(replica.time) and abs(now - replica.time) <= (2 * replica.every or 86400) + LATE_S
+            return not replica.error
+        return is_recent(replica, now)
+
+
+def is_recent(replica: Replica, now: float) -> bool:
+    """Returns whether a replica has no error, and is as new as its schedule promises. One without a schedule may be a
+    day old."""
+    return bool(replica.time) and not replica.error and abs(now - replica.time) <= (2 * replica.every or 86400) + LATE_S
 
 
 class HostStatus(msgspec.Struct, frozen=True):

@@ -18,8 +18,10 @@ from corral.guests.records import (
     UNREACHED,
     VERSION,
     Host,
+    Replica,
 )
-from corral.guests.status import ACTIVE, GuestStatus, Overview, overview, without_place
+from corral.guests.replicas import directories
+from corral.guests.status import ACTIVE, GuestStatus, Overview, is_recent, overview, without_place
 from corral.monitor.findings import HealthFinding
 from corral.monitor.hostchecks import Failed
 from corral.monitor.scrubs import ago
@@ -43,8 +45,22 @@ def time_of(snapshot: Snapshot) -> float:
     return max((state.condition.now for state in snapshot.known.values() if state.condition), default=0)
 
 
+def replicas_of_directories(snapshot: Snapshot) -> list[tuple[str, Replica]]:
+    return directories.replicas_in(directories.merged(snapshot.statuses(directories.NAME).values()))
+
+
+def _late_replicas(snapshot: Snapshot, seen: Overview) -> Failed:
+    now = time_of(snapshot)
+    late = [(it.node, it.name, each) for it in seen.guests for each in it.replicas if not it.is_current(each, now)]
+    late += [(0, path, each) for path, each in replicas_of_directories(snapshot) if not is_recent(each, now)]
+    for node, name, each in late:
+        if each.every:
+            age = max(0, int(now - each.time)) if each.time else None
+            yield CheckCode.GUEST_REPLICA_LATE, node, LateReplica(name, each.target, age, each.error)
+
+
 def check_guests(snapshot: Snapshot) -> Failed:
-    seen, nodes, now = guests_in(snapshot), {each.id for each in snapshot.membership.nodes}, time_of(snapshot)
+    seen, nodes = guests_in(snapshot), {each.id for each in snapshot.membership.nodes}
     for guest in seen.guests:
         if guest.state in DOWN:
             yield CheckCode.GUEST_DOWN, 0, GuestDown(guest.name, guest.state, guest.why)
@@ -52,10 +68,7 @@ def check_guests(snapshot: Snapshot) -> Failed:
             yield CheckCode.GUEST_NOT_PROTECTED, guest.node, GuestAtRisk(guest.name, guest.state, guest.risk)
         elif guest.state == "stopped" and guest.hosts and nodes.isdisjoint(guest.hosts):
             yield CheckCode.GUEST_NOT_PROTECTED, 0, GuestAtRisk(guest.name, guest.state, REMOVED)
-        for each in guest.replicas:
-            if each.every and not guest.is_current(each, now):
-                age = max(0, int(now - each.time)) if each.time else None
-                yield CheckCode.GUEST_REPLICA_LATE, guest.node, LateReplica(guest.name, each.target, age, each.error)
+    yield from _late_replicas(snapshot, seen)
     # A mount with `lost=kill` shows that a node is meant to run guests, even if its service has never run.
     meant = {
         node
@@ -282,6 +295,8 @@ class UnfinishedMove(NoSnapshot, frozen=True):
 
 
 class LateReplica(HealthFinding, frozen=True):
+    """`guest` is the name of a guest, which has no slash, or the path of a directory."""
+
     guest: str
     target: str
     age_seconds: int | None
@@ -290,8 +305,12 @@ class LateReplica(HealthFinding, frozen=True):
     def cause(self, site: Site, node: NodeId) -> str:
         age = "does not exist yet" if self.age_seconds is None else f"is from {ago(self.age_seconds)}"
         failure = self.error and f"; {self.error}"
-        return f"the replica of the guest {quoted(self.guest)} in {quoted(self.target)} {age}{failure}"
+        kind = "directory" if "/" in self.guest else "guest"
+        return f"the replica of the {kind} {quoted(self.guest)} in {quoted(self.target)} {age}{failure}"
 
     def next_step(self, site: Site, node: NodeId) -> NextStep:
         command = site.corral(node or site.asked, "snapshot", "send", "--", self.guest, self.target)
-        return site.step(node or site.asked, "its host keeps trying; unless a transfer runs, this tries now", command)
+        text = "its host keeps trying; unless a transfer runs, this tries now"
+        if "/" in self.guest:
+            text = "check your timer, or forget it with `corral snapshot schedule DIRECTORY --off`; this sends it now"
+        return site.step(node or site.asked, text, command)

@@ -354,7 +354,7 @@ class Cluster(Closing):
         """Yields the mounts as `corral.Cluster.mount_changes` does. Each step waits for the next change."""
         yield from self._each(self._connected().mount_changes())
 
-    def set_status(self, name: str, data: bytes | None, *, valid: Seconds = 60) -> None:
+    def set_status(self, name: str, data: bytes | None, *, valid: Seconds | None = 60) -> None:
         """Sets or removes a status as `corral.Cluster.set_status` does."""
         self._loop.call(self._connected().set_status(name, data, valid=valid))
 

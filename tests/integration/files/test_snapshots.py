@@ -346,3 +346,29 @@ def test_a_directory_is_sent_listed_verified_and_recovered(images, tmp_path):
     shutil.rmtree(images.path())
     command("snapshot", "recover", point, "--to", str(images.path()))
     assert images.bytes() == {"1"}
+
+
+def test_health_knows_the_replica_of_a_directory_on_each_node_and_after_a_restart(images, tmp_path):
+    def on(node, *words):
+        return command("--socket", str(images.mounted.layout.node(node).socket), *words, check=False)
+
+    def late():
+        checks = json.loads(on(1, "health", "--json").stdout)["checks"]
+        return [each["fields"] for each in checks if each["code"] == "GUEST_REPLICA_LATE"]
+
+    images.run("create")
+    images.refused("send", str(target := tmp_path / "target"), "--every=1h", node=2)
+    assert on(2, "node", "restart").returncode == 0
+    (found,) = late()
+    assert (found["guest"], found["age_seconds"]) == (str(images.path(2)), None)
+    assert "does not exist" in found["error"]
+    target.mkdir()
+    images.run("send", str(target))
+    assert not late()
+    on(2, "metrics", "--textfile", metrics := tmp_path / "corral.prom")
+    assert f'replica_age_seconds{{guest="{images.path()}",target="{target}"}}' in metrics.read_text()
+    shutil.rmtree(target)
+    images.refused("send", str(target))
+    assert late()[0]["age_seconds"] >= 0
+    images.run("schedule", "--off")
+    assert not late()

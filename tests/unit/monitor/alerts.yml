@@ -680,7 +680,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: ticket, cluster: home, code: GUEST_REPLICA_LATE}
             exp_annotations:
-              summary: The replica of a protected guest of cluster home is too old, or its transfer fails
+              summary: The replica of a guest or a directory of cluster home is too old, or its transfer fails
               description: *health
       - {eval_time: 11m, alertname: CorralNoticeFailed}
       - eval_time: 75m

@@ -12,12 +12,12 @@ import corral
 from corral.base.errors import ClusterError
 from corral.cli.commands import Commands
 from corral.cli.operations import run_operation
-from corral.cli.options import Time, yes_option
+from corral.cli.options import yes_option
 from corral.cli.output import confirm_unless, json_option, print_json, print_result, print_table, tell
-from corral.cli.snapshot import replicas
+from corral.cli.snapshot import replicas, results
 from corral.cli.snapshot.subjects import local_time, mounts_at, opened, subject_argument
 from corral.cli.target import acts_through_member_here
-from corral.guests.records import EVERY_MAX, EVERY_MIN, TARGETS_MAX, Schedule
+from corral.guests.records import TARGETS_MAX, Schedule
 from corral.guests.snapshots import directories, identity, retention
 from corral.guests.snapshots.manifest import Manifest, check_name
 from corral.guests.snapshots.subject import GUEST, Subject, summaries
@@ -127,13 +127,13 @@ def delete(socket: str, subject: str, name: str, *, yes: bool, as_json: bool) ->
 
 @snapshot.command()
 @click.argument("guest")
-@click.option(
-    "--every", type=Time(click.IntRange(EVERY_MIN, EVERY_MAX)), help="The time between snapshots, such as 1h."
-)
+@click.option("--every", type=replicas.PERIOD, help="The time between snapshots, such as 1h.")
 @click.option("--keep", "rule", metavar="RULE", callback=_read_rule, help=KEEP)
 @click.option("--send", multiple=True, metavar="[HOST:]DIRECTORY", help="Send each snapshot there. It may be repeated.")
 @replicas.bandwidth_option
-@click.option("--off", is_flag=True, help="End the schedule. The snapshots stay.")
+@click.option(
+    "--off", is_flag=True, help="End the schedule, or forget the replicas of a directory. No data is deleted."
+)
 @json_option
 @acts_through_member_here
 def schedule(
@@ -150,6 +150,9 @@ def schedule(
     """Make snapshots of a protected guest regularly, on whichever host it runs. Without options, show its schedule."""
     if (every is None) != (rule is None) or (off and every) or (send and not every):
         raise click.UsageError("give both --every and --keep, or only --off")
+    if off and "/" in guest:
+        print_result(as_json, {"result": (line := results.forget(socket, guest))}, line)
+        return
     targets = tuple(dict.fromkeys(map(replicas.normalized, send)))
     if len(targets) > TARGETS_MAX or (bandwidth and not targets):
         raise click.UsageError(f"name 1 to {TARGETS_MAX} targets with --send")

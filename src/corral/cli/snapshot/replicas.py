@@ -3,7 +3,6 @@
 They import their modules late, because an upgrade by a wheel alone may lack the libraries of those.
 """
 
-import asyncio
 import os
 import signal
 import stat
@@ -11,21 +10,24 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
 from corral.base.errors import ClusterError
-from corral.cli.options import Size
+from corral.cli.options import Size, Time
 from corral.cli.output import json_option, print_json, print_result, print_table, tell
+from corral.cli.snapshot.results import record
 from corral.cli.snapshot.subjects import local_time, opened, subject_argument
 from corral.cli.target import acts_through_member_here
-from corral.guests.records import Replica, sendable
+from corral.guests.records import EVERY_MAX, EVERY_MIN, Replica, sendable
 from corral.guests.snapshots import directories, identity
-from corral.guests.snapshots.subject import GUEST, Subject
+from corral.guests.snapshots.subject import Subject
 
 if TYPE_CHECKING:
     from corral.guests.replicas.points import Point
+
+PERIOD: Final = Time(click.IntRange(EVERY_MIN, EVERY_MAX))
 
 
 def _read_bandwidth(_context: click.Context, _option: click.Parameter, size: int | None) -> int:
@@ -69,28 +71,14 @@ def _last_points(path: str) -> "list[Point]":
     return [each[-1] for each in found]
 
 
-def _record(socket: str, subject: Subject, replica: Replica) -> None:
-    async def run() -> None:
-        from corral.guests.operations import connected
-
-        async with connected(socket, tell) as operations:
-            await operations.note_replica(subject.key.removeprefix(GUEST), replica)
-
-    try:
-        if subject.key.startswith(GUEST):
-            asyncio.run(run())
-    except ClusterError as error:
-        tell(f"health and the dashboard will not show this transfer: {error}")
-
-
 @contextmanager
-def _recording_errors(socket: str, subject: str, target: str) -> Iterator[Subject]:
+def _recording_errors(socket: str, subject: str, target: str, every: int = 0) -> Iterator[Subject]:
     """A recorded error also makes the schedule send again."""
     with opened(socket, subject) as found:
         try:
             yield found
         except (ClusterError, OSError) as error:
-            _record(socket, found, Replica(target, error=sendable(str(error))))
+            record(socket, found, Replica(target, 0, sendable(str(error)), every))
             raise
 
 
@@ -98,19 +86,24 @@ def _recording_errors(socket: str, subject: str, target: str) -> Iterator[Subjec
 @subject_argument
 @click.argument("destination", metavar="[HOST:]DIRECTORY")
 @click.option("--snapshot", "name", default="", metavar="NAME", help="Send this snapshot in place of the newest one.")
+@click.option("--every", type=PERIOD, help="Your timer sends this directory so often. Health warns if it is late.")
 @bandwidth_option
 @json_option
 @acts_through_member_here
-def send(socket: str, subject: str, destination: str, *, name: str, bandwidth: int, as_json: bool) -> None:
+def send(
+    socket: str, subject: str, destination: str, *, name: str, every: int | None, bandwidth: int, as_json: bool
+) -> None:
     """Copy the newest snapshot to a directory on any machine with corral, through ssh.
 
     Only the changes since the last copy travel. The same command continues an interrupted transfer."""
     with _importing():
         from corral.guests.replicas.sender import Sender
+    if every and "/" not in subject:
+        raise click.UsageError("--every is for a directory; for a guest, use `corral snapshot schedule --send`")
     target = normalized(destination)
-    with _recording_errors(socket, subject, target) as found:
+    with _recording_errors(socket, subject, target, every or 0) as found:
         sent = Sender(found, target, tell, bandwidth).send(name)
-        _record(socket, found, Replica(target, int(sent.time), sent.warning))
+        record(socket, found, Replica(target, int(sent.time), sent.warning, every or 0))
     tell(*[f"warning: {sent.warning}"] * bool(sent.warning))
     line = f"the snapshot {sent.snapshot} of {local_time(sent.time)} is in {sent.point}"
     print_result(as_json, sent, f"{line}; {sent.traffic / (1 << 20):,.1f} MiB have travelled", *sent.remarks)

@@ -5,11 +5,12 @@
     base     the last point of a subject, from which the next one is cloned
     chunk    an aligned part of a file with 64 KiB, which has one hash
 
-REPL-1 to REPL-3 are invariants (docs/internals/invariants.md). These are the modules:
+REPL-1 to REPL-4 are invariants (docs/internals/invariants.md). These are the modules:
 
     pure       messages    the messages between a sender and a receiver
                expiry      the choice of the points that are too old
                screening   the parts of a guest's XML that would give it access to its host
+               directories the results of the transfers of directories
     both ends  link        carries the messages
                content     reads, hashes and copies files
     sending    changes     finds the blocks that a receiver lacks

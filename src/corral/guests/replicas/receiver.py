@@ -74,11 +74,10 @@ def _subject(directory: Path, hello: Hello, tell: content.Tell) -> Iterator[Path
     sync_directory(directory)
     with (subject / "lock").open("ab") as lock:
         deadline = time.monotonic() + LOCK_S
-        while hello.locks and not try_lock(lock.fileno()):
+        while hello.locks and not try_lock(lock.fileno(), 0.1):
             if time.monotonic() > deadline:
                 raise ClusterError("another sender is connected for these snapshots; try again when it has ended")
             tell("waits for another sender of these snapshots")
-            time.sleep(0.1)
         yield subject
 
 

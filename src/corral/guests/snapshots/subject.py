@@ -238,10 +238,8 @@ class Subject:
             self.place(datastore).parent.mkdir(0o700, exist_ok=True)
             (place := self.place(datastore)).mkdir(0o700, exist_ok=True)
             file = self._locks.enter_context((place / "lock").open("ab"))
-            while not try_lock(file.fileno()):
-                if time.monotonic() > deadline:
-                    raise Busy("another command or a schedule works on its snapshots; try again when that has ended")
-                time.sleep(0.05)
+            if not try_lock(file.fileno(), deadline - time.monotonic()):
+                raise Busy("another command or a schedule works on its snapshots; try again when that has ended")
         self.locked = tuple(wanted)
         self.sweep()
 
@@ -339,12 +337,15 @@ def read_manifest(path: Path) -> Manifest:
     return manifest
 
 
-def try_lock(descriptor: int) -> bool:
-    try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return False
-    return True
+def try_lock(descriptor: int, seconds: float) -> bool:
+    deadline = time.monotonic() + seconds
+    while True:
+        with suppress(BlockingIOError):
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            return True
+        if time.monotonic() >= deadline:
+            return False
+        time.sleep(0.05)
 
 
 def _remove_tree(top: Path) -> None:

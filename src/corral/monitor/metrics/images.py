@@ -8,7 +8,7 @@ from corral.api.images import Inventory
 from corral.base.text import shortened
 from corral.ipc.answers import MountUses
 from corral.monitor.datastores import datastores_in
-from corral.monitor.guests import guests_in, time_of
+from corral.monitor.guests import guests_in, replicas_of_directories, time_of
 from corral.monitor.metrics.cluster import MOUNTS_MAX, PATH_MAX
 from corral.monitor.metrics.samples import Families
 from corral.monitor.snapshot import Snapshot
@@ -36,10 +36,11 @@ def add_images(found: Families, mounts: Iterable[MountUses]) -> None:
 
 def add_guests(found: Families, snapshot: Snapshot) -> None:
     guests, now = guests_in(snapshot).guests, time_of(snapshot)
-    replicas = sorted((it.time, guest.name, it.target, it.error) for guest in guests for it in guest.replicas)
+    named = [(guest.name, each) for guest in guests for each in guest.replicas] + replicas_of_directories(snapshot)
+    replicas = sorted((each.time, name, each.target, each.error) for name, each in named)
     for at, name, target, error in replicas[:REPLICAS_MAX]:
         if at:
-            text = "The age of the last snapshot of a protected guest that has arrived in a target."
+            text = "The age of the last snapshot of a protected guest or a directory that has arrived in a target."
             found.gauge("corral_cluster_guest_replica_age_seconds", text, int(now - at), guest=name, target=target)
         text, labels = "1 if the last transfer has failed.", {"guest": name, "target": target}
         found.gauge(

@@ -527,7 +527,7 @@ groups:
         for: 10m
         labels: {severity: ticket}
         annotations:
-          summary: The replica of a protected guest of cluster {{ $labels.cluster }} is too old, or its transfer fails
+          summary: The replica of a guest or a directory of cluster {{ $labels.cluster }} is too old, or its transfer fails
           description: "`corral health` on any member has the cause and the next step."
 
       - alert: CorralNoticeFailed
