@@ -111,3 +111,21 @@ def test_a_stopped_guest_with_other_disks_gets_another_snapshot(change):
         assert world.records["g"].captured_at != before.captured_at, "REPL-4"
 
     snapshots.tell(story, 1)
+
+
+def test_the_start_of_a_restored_guest_deletes_no_snapshot_in_that_period():
+    async def story(world):
+        await world.add_guest("g", 1)
+        host = world.hosts[1]
+        await host.request("schedule", "g", force=True, schedule=Schedule(200, {"last": 2}, ("b",)))
+        await asyncio.sleep(300)
+        await host.request("stop", "g")
+        while not world.records["g"].captured_at:  # noqa: ASYNC110
+            await asyncio.sleep(5)
+        before = set(world.snapshots)
+        await host.request("restore", "g", snapshot=world.records["g"].snapshots[-2][1])
+        await host.request("start", "g")
+        await asyncio.sleep(60)
+        assert before < set(world.snapshots)
+
+    snapshots.tell(story, 1)

@@ -66,7 +66,7 @@ class SnapshotWorld(moves.MovingWorld):
         patch.setattr(guests, "Pause", lambda _hypervisor, uuid: Pause(self.caller, uuid))
         patch.setattr(guests, "Threads", lambda _: _thread_of(self.caller))
         patch.setattr(pause, "unfinished", unfinished)
-        patch.setattr(restoring, "new_id", lambda: str(self.scheduler.steps))
+        patch.setattr(restoring, "new_id", lambda: f"20270101-000000-{self.scheduler.steps}")
         for name in ("stage", "pending", "complete", "forget"):
             patch.setattr(restoring, name, getattr(Subject, name))
 

@@ -352,8 +352,11 @@ class GuestSnapshots:
                 async with self._work(uuid) as work:
                     snapshots = (await work.in_thread(work.subject.listing)()).snapshots
                     made = [each for each in snapshots if each.is_automatic and began <= each.time <= now]
-                    # That snapshot has deleted none if the guest was off.
-                    if made and guest.runners and retention.expired(snapshots, schedule.keep, made[-1]):
+                    # The snapshot of a stopped guest has deleted none. That is done now, unless an operator may be
+                    # trying one snapshot after the other.
+                    is_restored = any(it.is_discarded and began - schedule.every <= it.time <= now for it in snapshots)
+                    is_owed = made and made[-1].consistency == "off" and guest.runners and not is_restored
+                    if is_owed and retention.expired(snapshots, schedule.keep, made[-1]):
                         await work.in_thread(work.subject.lock)()
                         await work.in_thread(work.subject.prune)(schedule.keep, made[-1])
                 if not made:
