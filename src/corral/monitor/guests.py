@@ -312,5 +312,8 @@ class LateReplica(HealthFinding, frozen=True):
         command = site.corral(node or site.asked, "snapshot", "send", "--", self.guest, self.target)
         text = "its host keeps trying; unless a transfer runs, this tries now"
         if "/" in self.guest:
-            text = "check your timer, or forget it with `corral snapshot schedule DIRECTORY --off`; this sends it now"
+            text = (
+                "check that your timer makes and sends snapshots, or end this warning with "
+                "`corral snapshot schedule DIRECTORY --off`; this sends the newest one"
+            )
         return site.step(node or site.asked, text, command)

@@ -17,7 +17,7 @@ from corral.api.host import ProgramStatus
 from corral.base.ids import NodeId
 from corral.base.text import printable
 from corral.monitor.findings import HealthFinding
-from corral.monitor.guests import guests_in
+from corral.monitor.guests import LateReplica, guests_in
 from corral.monitor.hostchecks import Failed
 from corral.monitor.snapshot import Snapshot
 from corral.monitor.steps import NextStep, Site
@@ -85,7 +85,13 @@ def of_health(verdict: Verdict, sent: Sent) -> Notice | None:
     notice would otherwise cause another one."""
     checks = tuple(each for each in verdict.checks if each.code is not CheckCode.NOTICE_FAILED)
     verdict = Verdict(checks[0].severity if checks else Health.OK, checks)
-    keys = sorted((each.code, each.node or 0, getattr(each.fields, "guest", "")) for each in checks)
+    keys = sorted(
+        (it.code, it.node or 0, getattr(it.fields, "guest", ""))
+        for it in checks
+        if not isinstance(it.fields, LateReplica)
+    )
+    # The replicas in a failed target become late one after the other, and only the first causes a notice.
+    keys += sorted({(it.code, 0, it.fields.target) for it in checks if isinstance(it.fields, LateReplica)})
     if (checksum := _checksum(keys) if keys else 0) == sent.checks:
         return None
     facts = {"status": verdict.status, "previous": sent.status, "checks": checks}

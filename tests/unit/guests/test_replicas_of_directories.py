@@ -6,7 +6,7 @@ import pytest
 
 from corral import ClusterError, ProgramStatus
 from corral.guests.records import Replica
-from corral.guests.replicas.directories import NO_ROOM, Result, forgotten, merged, pack, replicas_in, sent
+from corral.guests.replicas.directories import NO_ROOM, Result, expected, forgotten, merged, pack, replicas_in, sent
 
 
 @pytest.mark.parametrize("seed", range(20))
@@ -24,6 +24,13 @@ def test_the_last_command_counts_on_any_node_and_with_any_clock(seed):
                 model[path, target] = Replica(target, old.time if error else step, error, every or old.every)
         statuses[random.randrange(3)] = ProgramStatus(pack(known), True)
         assert {(name, it.target): it for name, it in replicas_in(merged(statuses.values()))} == model
+
+
+def test_a_transfer_by_hand_keeps_the_period_that_only_an_absent_node_knows():
+    timer = expected({}, announced := Result("a", "/a", Replica("x", every=60), 1))
+    by_hand = sent({}, Result("a", "/a", Replica("x", 5, "a warning"), 5))
+    both = merged(ProgramStatus(pack(each), True) for each in (by_hand, timer))
+    assert replicas_in(expected(both, announced)) == [("/a", Replica("x", 5, "a warning", 60))]
 
 
 def failures(count):

@@ -9,10 +9,12 @@ import pytest
 from msgspec.structs import replace
 
 from corral.api.host import ProgramStatus
-from corral.guests.records import NAME, VERSION, Host, Restart
+from corral.guests.records import NAME, VERSION, Host, Replica, Restart
+from corral.guests.replicas import directories
 from corral.guests.status import GuestStatus, HostStatus, pack
 from corral.ipc.condition import KeptStatus
 from corral.monitor import notices, notifying
+from corral.monitor.health import verdict_of
 from corral.monitor.notifying import Notifying
 from tests.support.real.stories import until
 from tests.support.verdicts import MOUNT, snapshot_of, state_of
@@ -175,3 +177,17 @@ def test_a_child_of_the_program_may_deliver_the_notice_later(tmp_path):
         await asyncio.to_thread(until, (tmp_path / "sent").exists, "the delivery")
 
     asyncio.run(run())
+
+
+def test_only_the_first_late_replica_in_a_target_causes_a_notice():
+    def notice(targets, sent):
+        results = {
+            n: directories.Result(f"{n}", f"/{n}", Replica(it, 0, "full", 60), 1) for n, it in enumerate(targets)
+        }
+        status = KeptStatus(directories.NAME, directories.pack(results), True)
+        return notices.of_health(verdict_of(snapshot_of({1: state_of(1, condition={"statuses": (status,)})})), sent)
+
+    first = notice("x", notices.Sent(0))
+    assert "replica of the directory" in first.document["text"]
+    assert notice("xx", first.sent) is None
+    assert notice("xy", first.sent)

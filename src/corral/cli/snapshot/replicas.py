@@ -102,6 +102,8 @@ def send(
         raise click.UsageError("--every is for a directory; for a guest, use `corral snapshot schedule --send`")
     target = normalized(destination)
     with _recording_errors(socket, subject, target, every or 0) as found:
+        if every:
+            record(socket, found, Replica(target, every=every))
         sent = Sender(found, target, tell, bandwidth).send(name)
         record(socket, found, Replica(target, int(sent.time), sent.warning, every or 0))
     tell(*[f"warning: {sent.warning}"] * bool(sent.warning))

@@ -5,6 +5,7 @@ import os
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -48,19 +49,21 @@ async def _record_for_guest(socket: str, uuid: str, replica: Replica) -> None:
 
 
 def record(socket: str, subject: Subject, replica: Replica) -> None:
+    """A replica without a time and without an error announces the transfer of a directory."""
     try:
         if subject.key.startswith(GUEST):
             asyncio.run(_record_for_guest(socket, subject.key.removeprefix(GUEST), replica))
         else:
             result = Result(_name_of(subject), sendable(str(subject.original())), replica, int(time.time()))
-            _change(socket, lambda results: directories.sent(results, result))
+            add = directories.sent if replica.time or replica.error else directories.expected
+            _change(socket, lambda results: add(results, result))
     except (ClusterError, OSError) as error:
-        tell(f"health and the dashboard will not show this transfer: {error}")
+        tell(f"health and the dashboard will not show this transfer: {error}; is this node up, and upgraded?")
 
 
 def forget(socket: str, path: str) -> str:
     """Forgets the replicas of a directory, which need not exist any more. Nor does its datastore."""
-    path = sendable(os.path.realpath(path))
-    if not _change(socket, lambda results: directories.forgotten(results, path, int(time.time()))):
-        raise ClusterError(f"no replica of {path} is known; use the path that `corral health` shows")
-    return f"health and the metrics no longer show the replicas of {path}; its snapshots and points stay"
+    for each in map(sendable, (os.path.abspath(path), os.path.realpath(path))):
+        if _change(socket, partial(directories.forgotten, path=each, now=int(time.time()))):
+            return f"health and the metrics no longer show the replicas of {each}; its snapshots and points stay"
+    raise ClusterError(f"no replica of {path} is known; use the path that `corral health` shows")
