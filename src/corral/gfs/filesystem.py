@@ -352,10 +352,10 @@ class GfsFilesystem:
 
     async def _finish_freeing(self) -> None:
         """Waits for the removed files, also across a short round. No other mount looks for them after an unmount."""
-        volume, closed = self.volume, 0
-        while volume.freeing and not volume.refuses() and closed < ROUND_SECONDS:
+        volume, open_at = self.volume, self.volume.world.now()
+        while volume.freeing and not volume.refuses() and volume.world.now() < open_at + ROUND_SECONDS * SECOND:
             await volume.wait_freed(SECOND)
-            closed = closed + 1 if volume.locks.table.gate_closed else 0
+            open_at = open_at if volume.locks.table.gate_closed else volume.world.now()
 
     async def _let_go(self) -> None:
         """Frees the files without names that were open here, and publishes the totals. If this is interrupted, the next

@@ -445,9 +445,8 @@ class Volume:
             try:
                 await self.hold(inode, state, flags)
             except OSError as error:
-                current = self.inodes.by_number.get(number)
-                if error.errno == ESTALE and current is not None and current is not inode and current.formal == formal:
-                    continue  # another operation has read the same file in the meantime: use the object in the table
+                if error.errno == ESTALE and self.inodes.is_replaced(inode, formal):
+                    continue
                 raise
             return inode
 

@@ -55,6 +55,11 @@ class InodeTable:
                 inode = Inode(number, inode.glock, formal)
         return inode
 
+    def is_replaced(self, inode: Inode, formal: int) -> bool:
+        """Returns whether the table has a newer object for this file, because another operation has read it."""
+        current = self.by_number.get(inode.number)
+        return current is not None and current is not inode and current.formal == formal
+
     def known(self, ino: int) -> Inode:
         """The inode to which the kernel refers by a node id that it has received before, or has taken from a file
         handle. No node frees a file that a kernel knows (GFS-27), so the block has not changed its file."""

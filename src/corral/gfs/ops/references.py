@@ -179,9 +179,11 @@ class References:
         try:
             await volume.hold(inode, EX)
         except OSError as error:
-            if error.errno == ESTALE:
-                return  # another node has freed it
-            raise
+            if error.errno != ESTALE:
+                raise
+            if volume.inodes.is_replaced(inode, inode.formal):
+                raise Deferred from None
+            return  # Another node has freed it.
         try:
             if inode.nlink or volume.refuses():
                 return

@@ -6,6 +6,7 @@ import pytest
 
 from corral.api.gfs import FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, O_DIRECT, O_RDWR, ROOT
 from corral.base.time import MILLISECOND, SECOND
+from corral.gfs.locking.glock import EX, SH
 from corral.gfs.ops import freeing, pacing
 from corral.gfs.ops.sharing import Sharing
 from corral.gfs.volume import Volume
@@ -108,7 +109,27 @@ def test_an_unmount_frees_a_removed_clone_although_another_node_comes_or_goes(mo
     assert m.volume.counts["reclaimed"] == 1
 
 
-def test_a_node_that_finds_a_removed_file_does_not_wait_until_another_one_has_freed_it(monkeypatch):
+async def scan_and_freeze(world, one, two, file):
+    world.spawn(two.references.scan_unlinked(), "scan")
+    await world.sleep_until(began := world.now() + 2 * SECOND)
+    await two.freezing.drain()
+    assert world.now() - began < SECOND, "GFS-175"
+    await two.freezing.thaw()
+
+
+async def look_on_both_nodes(world, one, two, file):
+    async def look():
+        one.volume.drop(await one.volume.hold_named(file.number, file.formal, SH), SH)
+
+    await world.sleep_until(world.now() + MILLISECOND)
+    held = await two.volume.hold_named(file.number, file.formal, EX)
+    world.spawn(look(), "look")
+    await world.sleep_until(world.now() + MILLISECOND)
+    two.volume.drop(held, EX)
+
+
+@pytest.mark.parametrize("meanwhile", [scan_and_freeze, look_on_both_nodes])
+def test_another_node_gets_a_removed_file_soon_and_one_of_them_frees_it(monkeypatch, meanwhile):
     async def slowly(*arguments, last_extent=Volume.last_extent):
         await world.sleep_until(world.now() + 100 * MILLISECOND)
         return await last_extent(*arguments)
@@ -121,14 +142,11 @@ def test_a_node_that_finds_a_removed_file_does_not_wait_until_another_one_has_fr
             await one.fallocate(entry.ino, opened.handle, block * BLOCK, BLOCK, 0)
         await one.release(entry.ino, opened.handle, None)
         monkeypatch.setattr(Volume, "last_extent", slowly)
+        file = one.volume.inodes.known(entry.ino)
         await one.unlink(ROOT, b"image", ME)
         one.forget(entry.ino, 1)
-        world.spawn(two.references.scan_unlinked(), "scan")
-        await world.sleep_until(began := world.now() + 2 * SECOND)
-        await two.freezing.drain()
-        assert world.now() - began < SECOND, "GFS-175"
-        await two.freezing.thaw()
-        await world.sleep_until(began + 20 * SECOND)
+        await meanwhile(world, one, two, file)
+        await world.sleep_until(world.now() + 20 * SECOND)
         assert one.volume.counts["reclaimed"] + two.volume.counts["reclaimed"] == 1
         await cluster.unmount()
         await cluster.check()
