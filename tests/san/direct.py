@@ -17,6 +17,7 @@ HOST: Final = 2  # The program runs on this node.
 OTHER: Final = 1
 OUTAGE_SECONDS: Final = 30
 TAKEN: Final = BLOCKS // 2  # The other node overwrites so many blocks after a recovery.
+ON_PATHS: Final = 16
 FIGURES: Final = """\
 import asyncio, json
 from corral.asking import ask
@@ -62,7 +63,7 @@ class Image:
 
     def in_flight(self) -> str:
         """Returns a command that succeeds if the paths have more writes than the journal and the other writers send."""
-        return f"[ $(cat /sys/block/sd*/inflight | awk '{{ sum += $2 }} END {{ print sum }}') -ge {TAKEN} ]"
+        return f"[ $(cat /sys/block/sd*/inflight | awk '{{ sum += $2 }} END {{ print sum }}') -ge {ON_PATHS} ]"
 
     def read(self, node: int) -> list[bytes]:
         self.rig.run(node, f"dd if={self.path} of=/rig/blocks bs={BLOCKS * STRIDE} iflag=direct status=none")

@@ -13,7 +13,7 @@ import os
 import struct
 import sys
 
-BLOCKS = 32
+BLOCKS = 256  # This is more than the queues of the paths take.
 SIZE = 4096
 STRIDE = 2 * SIZE  # The gaps keep the kernel from merging the requests.
 ROUNDS_IN_FLUSH = 8
