@@ -133,7 +133,7 @@ def memory(image: Path, site: Site, extents: int) -> list[Row]:
     fragmented(image, extents)
     os.truncate(image, 1 << 40)
     for _ in range(2):
-        fio([image], f"{WRITES} --number_ios={extents // 100}", 3600, once=True)
+        fio([image], f"{WRITES} --size={2 * PAGE * extents} --number_ios={extents // 100}", 3600, once=True)
         snapshot(image)
         child = os.spawnlp(os.P_NOWAIT, "corral", "corral", "snapshot", "send", image.parent, site.directory)
         _, status, usage = os.wait4(child, 0)
