@@ -14,7 +14,7 @@ from bench.common import HEADING, LESS_IS_BETTER, RESULTS, line
 
 NOTABLE = 1.1  # times better or worse; less is noise on a shared machine
 BENCHES = ("dlm", "locks", "recovery", "files", "peers", "lockpeers")
-SINGLE = ("dlm", "group", "ports", "recovery", "ha")  # bench/README.md has every row of these
+SINGLE = ("dlm", "group", "ports", "recovery", "ha", "snapshots", "replicas")  # bench/README.md has every row of these
 COLUMNS = {  # by bench: the peers, with their headings
     "peers": {"corral": "corral", "passthrough": "C passthrough", "MooseFS": "MooseFS"},
     "lockpeers": {name: name for name in ("corral", "Redis", "etcd", "corosync")},
