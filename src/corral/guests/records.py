@@ -227,7 +227,8 @@ class Guest(msgspec.Struct, frozen=True):
     migration. `recorded_at` is the time of day at which its home has last recorded its state, or 0 if that is unknown.
     It is compared only with the times of files. No host starts the guest while it has `restoring`. `snapshots` has the
     time of day and the name of its last snapshots, and `replicas` the results of its last transfers. Unless
-    `captured_at` is 0, the guest has neither run nor been changed since the snapshot of that time."""
+    `captured_at` is 0, the guest has neither run nor been changed since the snapshot of that time. `restored_at` is
+    the time of day of its last restore since the schedule was set, or 0."""
 
     definition: Definition
     home: int
@@ -251,6 +252,7 @@ class Guest(msgspec.Struct, frozen=True):
     snapshots: tuple[tuple[int, str], ...] = ()
     replicas: tuple[Replica, ...] = ()
     captured_at: int = 0
+    restored_at: int = 0
 
     @property
     def uuid(self) -> str:

@@ -202,20 +202,19 @@ def restoring(guest: Guest, intent: Restoring) -> Guest:
     return replace(guest, restoring=intent)
 
 
-def restored(guest: Guest, definition: Definition | None) -> Guest:
+def restored(guest: Guest, definition: Definition | None, now: float) -> Guest:
     """Returns the record after a restore, which has changed nothing if `definition` is None. Otherwise the guest loses
     its home, whose libvirt has the former definition, and perhaps a saved memory that does not fit the disks."""
     if definition is not None and guest.restoring:
-        guest = replace(
-            guest, definition=in_place_of(definition, guest.definition), home=0, recorded_at=0, captured_at=0
-        )
+        definition = in_place_of(definition, guest.definition)
+        guest = replace(guest, definition=definition, home=0, recorded_at=0, captured_at=0, restored_at=int(now))
     return replace(guest, restoring=None)
 
 
 def scheduled(guest: Guest, schedule: Schedule | None) -> Guest:
     """Returns the record with another schedule. It forgets the replicas that this schedule does not send."""
     replicas = tuple(each for each in guest.replicas if schedule and each.target in schedule.send)
-    return replace(guest, schedule=schedule, replicas=replicas)
+    return replace(guest, schedule=schedule, replicas=replicas, restored_at=0)
 
 
 def sending_host(guest: Guest, hosts: Iterable[Host]) -> int:

@@ -8,6 +8,7 @@ import pytest
 
 from corral import ClusterError
 from corral.guests.records import Schedule
+from corral.guests.snapshots import retention
 from tests.sim.replay import run_seeds
 from tests.support.forms import sized
 from tests.support.guests import chores, faults, moves, snapshots, stories
@@ -113,7 +114,7 @@ def test_a_stopped_guest_with_other_disks_gets_another_snapshot(change):
     snapshots.tell(story, 1)
 
 
-def test_the_start_of_a_restored_guest_deletes_no_snapshot_in_that_period():
+def test_a_schedule_spares_a_limited_number_of_snapshots_after_a_restore(monkeypatch):
     async def story(world):
         await world.add_guest("g", 1)
         host = world.hosts[1]
@@ -125,7 +126,10 @@ def test_the_start_of_a_restored_guest_deletes_no_snapshot_in_that_period():
         before = set(world.snapshots)
         await host.request("restore", "g", snapshot=world.records["g"].snapshots[-2][1])
         await host.request("start", "g")
-        await asyncio.sleep(60)
+        await asyncio.sleep(450)
         assert before < set(world.snapshots)
+        await asyncio.sleep(800)
+        assert not before & set(world.snapshots)
 
+    monkeypatch.setattr(retention, "SPARED_MAX", 5)
     snapshots.tell(story, 1)

@@ -134,8 +134,8 @@ def test_no_start_comes_between_the_intent_and_the_new_definition():
     for start in rules.Start:
         with pytest.raises(ClusterError, match="being restored"):
             rules.admitted(announced, Runner(1, "boot", 1, 0), start, old, str)
-    assert rules.restored(rules.restoring(guest, intent), None) == guest
-    done = rules.restored(announced, new)
+    assert rules.restored(rules.restoring(guest, intent), None, 1) == guest
+    done = rules.restored(announced, new, 1)
     assert (done.definition.disks, done.home, done.restoring) == (new.disks, 0, None), "SNAP-2"
     assert definitions.is_recorded(old.xml, done.definition)
 

@@ -74,8 +74,8 @@ def _wait(option: str, shell: "subprocess.Popen[bytes]", interruptions: Sequence
 
 @contextmanager
 def _noting_signals() -> Iterator[list[int]]:
-    """Appends each of SIGNALS to the yielded list, in place of raising KeyboardInterrupt. That exception could leave
-    Popen after its fork, and nothing would end the new process then."""
+    """Yields a list that collects the signals which arrive within the block. They raise no KeyboardInterrupt there,
+    because an exception inside Popen could leave a child process that nothing ends."""
     arrived: list[int] = []
     handlers = {number: signal.signal(number, lambda got, _: arrived.append(got)) for number in SIGNALS}
     try:

@@ -293,7 +293,9 @@ class GuestSnapshots:
                 await service.store.replace(uuid, await service.record(uuid), None)
                 await service.peers.notify()
                 return False
-            await service.change(uuid, partial(rules.restored, definition=definition))
+            await service.change(
+                uuid, partial(rules.restored, definition=definition, now=service.machine.time_of_day())
+            )
         await work.in_thread(restoring.forget)(subject)
         return definition is not None
 
@@ -351,17 +353,16 @@ class GuestSnapshots:
             try:
                 async with self._work(uuid) as work:
                     snapshots = (await work.in_thread(work.subject.listing)()).snapshots
-                    made = [each for each in snapshots if each.is_automatic and began <= each.time <= now]
-                    # The snapshot of a stopped guest has deleted none. That is done now, unless an operator may be
-                    # trying one snapshot after the other.
-                    is_restored = any(it.is_discarded and began - schedule.every <= it.time <= now for it in snapshots)
-                    is_owed = made and made[-1].consistency == "off" and guest.runners and not is_restored
-                    if is_owed and retention.expired(snapshots, schedule.keep, made[-1]):
+                    automatic = [each for each in snapshots if each.is_automatic and each.time <= now]
+                    made = [each for each in automatic if began <= each.time]
+                    owed = len(retention.expired(snapshots, schedule.keep, automatic[-1])) if automatic else 0
+                    prunes = retention.may_prune(guest, owed, now)
+                    # The next snapshot may not delete these: it can lack the space, or find the guest off again.
+                    if prunes and owed and (not made or made[-1].consistency == "off" or owed >= retention.SPARED_MAX):
                         await work.in_thread(work.subject.lock)()
-                        await work.in_thread(work.subject.prune)(schedule.keep, made[-1])
+                        await work.in_thread(work.subject.prune)(schedule.keep, automatic[-1])
                 if not made:
-                    # An operator may have stopped the guest to find a good snapshot, so none is deleted then.
-                    await self.create(guest, "", schedule.keep if guest.runners else retention.ALL)
+                    await self.create(guest, "", schedule.keep if prunes else retention.ALL)
                 wait = min(schedule.every, began + schedule.every - machine.time_of_day())
             finally:
                 self._due[uuid] = schedule, machine.clock() + wait

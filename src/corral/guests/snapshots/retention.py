@@ -8,6 +8,7 @@ from datetime import datetime
 from typing import Final
 
 from corral import ClusterError
+from corral.guests.records import Guest
 from corral.guests.snapshots.manifest import Manifest
 
 # Two snapshots lie in the same period if this format gives the same text for their local times.
@@ -15,6 +16,8 @@ PERIODS: Final = {"hourly": "%F %H%z", "daily": "%F", "weekly": "%G-%V", "monthl
 LAST: Final = "last"
 COUNT_MAX: Final = 1000
 ALL: Final = {LAST: (len(PERIODS) + 2) * COUNT_MAX}  # This rule keeps more than any other one has left.
+SPARED_S: Final = 86400  # A schedule deletes nothing for so long after a restore.
+SPARED_MAX: Final = 25  # That ends early when so many snapshots have expired.
 
 Rule = Mapping[str, int]
 
@@ -41,6 +44,13 @@ def united(one: Rule, other: Rule) -> Rule:
 
 def text_of(rule: Rule) -> str:
     return ",".join(f"{period}={count}" for period, count in rule.items())
+
+
+def may_prune(guest: Guest, owed: int, now: float) -> bool:
+    """Returns whether a schedule may delete snapshots, of which `owed` have expired. An operator who looks for a good
+    snapshot stops the guest, and then restores and starts one after the other."""
+    is_restored = bool(guest.restored_at) and abs(now - guest.restored_at) < SPARED_S
+    return bool(guest.runners) and (not is_restored or owed >= SPARED_MAX)
 
 
 def expired(snapshots: Iterable[Manifest], rule: Rule, newest: Manifest) -> list[Manifest]:

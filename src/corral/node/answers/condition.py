@@ -1,6 +1,6 @@
 """Collects the condition of this node for the checks of `corral health` (`ipc/condition.py`).
 
-Dead mounts, absent nodes and the statuses of programs outlast a restart of corrald in its notes. These are not flushed,
+Dead mounts, absent nodes and the names of statuses outlast a restart of corrald in its notes. These are not flushed,
 because no mount outlasts a power loss, and a flush would compete with the promises of a recovery.
 """
 
@@ -43,7 +43,6 @@ class Notes(msgspec.Struct, frozen=True):
     mounts: list[KnownMount] = []
     absences: list[Absence] = []
     statuses: list[str] = []
-    permanent_statuses: dict[str, bytes] = {}
 
 
 def config_digests(config: ClusterConfig) -> dict[str, str]:
@@ -176,14 +175,15 @@ class ConditionWatch:
         with suppress(OSError, msgspec.MsgspecError, ValueError):
             notes = msgspec.json.decode(await self._host.recall(), type=Notes)
             self._mounts.restore(notes.mounts)
-            self.statuses.restore(notes.statuses, notes.permanent_statuses)
+            self.statuses.expect(notes.statuses)
             for absence in notes.absences:
                 self._absences.add(absence)
         self._remembered = b""
 
     def _remember(self) -> None:
-        absences, statuses = list(self._absences.known.values()), self.statuses
-        data = msgspec.json.encode(Notes(self._mounts.notes(), absences, statuses.expected, statuses.permanent))
+        data = msgspec.json.encode(
+            Notes(self._mounts.notes(), list(self._absences.known.values()), self.statuses.names)
+        )
         if self._remembered not in (None, data):
             self._remembered = data
             self._host.remember(data)

@@ -1,7 +1,6 @@
 """Keeps the statuses that programs set on this node (docs/python/members.md).
 
-A permanent status outlasts a restart of corrald. Of the others only the names do, so that a program which does not come
-back is missed.
+Only the names outlast a restart of corrald, so that a program which does not come back is missed.
 """
 
 from collections.abc import Iterable, Mapping
@@ -12,7 +11,7 @@ import msgspec
 from corral.api.host import STATUS_MAX, STATUSES_MAX
 from corral.base.errors import ClusterError
 from corral.base.ids import NAME_MAX
-from corral.base.time import FOREVER, Instant, from_seconds
+from corral.base.time import Instant, from_seconds
 from corral.ipc.condition import KeptStatus
 
 VALID_MAX: Final = 86400  # This limit is in seconds.
@@ -21,7 +20,7 @@ VALID_MAX: Final = 86400  # This limit is in seconds.
 class _Arguments(msgspec.Struct, frozen=True):
     name: Annotated[str, msgspec.Meta(min_length=1, max_length=NAME_MAX)]
     data: Annotated[bytes, msgspec.Meta(max_length=STATUS_MAX)] | None
-    valid: Annotated[float, msgspec.Meta(gt=0, le=VALID_MAX)] | None
+    valid: Annotated[float, msgspec.Meta(gt=0, le=VALID_MAX)]
 
 
 @final
@@ -30,17 +29,11 @@ class Statuses:
         self._kept: dict[str, tuple[bytes, Instant]] = {}  # Each has its data, and the end of its validity.
 
     @property
-    def expected(self) -> list[str]:
-        """The names of the statuses that their programs must renew."""
-        return sorted(self._kept.keys() - self.permanent)
+    def names(self) -> list[str]:
+        return sorted(self._kept)
 
-    @property
-    def permanent(self) -> dict[str, bytes]:
-        return {name: data for name, (data, ends) in self._kept.items() if ends == FOREVER}
-
-    def restore(self, expected: Iterable[str], permanent: Mapping[str, bytes]) -> None:
-        earlier = dict.fromkeys(expected, (b"", 0)) | {name: (data, FOREVER) for name, data in permanent.items()}
-        self._kept = earlier | self._kept
+    def expect(self, names: Iterable[str]) -> None:
+        self._kept = dict.fromkeys(names, (b"", 0)) | self._kept
 
     def set(self, now: Instant, arguments: Mapping[str, Any]) -> None:
         """Raises ClusterError for invalid arguments, and when there are too many names."""
@@ -51,9 +44,9 @@ class Statuses:
         if given.data is None:
             self._kept.pop(given.name, None)
         elif given.name in self._kept or len(self._kept) < STATUSES_MAX:
-            self._kept[given.name] = given.data, FOREVER if given.valid is None else now + from_seconds(given.valid)
+            self._kept[given.name] = given.data, now + from_seconds(given.valid)
         else:
-            raise ClusterError(f"a node keeps at most {STATUSES_MAX} statuses; remove one of {', '.join(self._kept)}")
+            raise ClusterError(f"a node keeps at most {STATUSES_MAX} statuses; remove one of {', '.join(self.names)}")
 
     def at(self, now: Instant) -> tuple[KeptStatus, ...]:
         return tuple(KeptStatus(name, data, now < ends) for name, (data, ends) in sorted(self._kept.items()))
