@@ -196,7 +196,8 @@ class Cluster(_Messaging):
 
     async def set_status(self, name: str, data: bytes | None, *, valid: Seconds | None = 60) -> None:
         """Leaves a status with this node's corrald, or removes it with None. `corral health` warns unless it is set
-        again within `valid`. Without that limit it is permanent. Only root and the user of corrald may call this."""
+        again within `valid`. Without that limit it is permanent, and all nodes store it. Only root and the user of
+        corrald may call this."""
         await own_host.set_status(self._link, name, data, valid)
 
     async def statuses(self, name: str) -> dict[NodeId, ProgramStatus]:

@@ -87,7 +87,7 @@ class SimWorld:
     def random_bytes(self, count: int) -> bytes:
         return self._process.rng.randbytes(count)
 
-    def store(self, name: str) -> Store:
+    def store(self, name: str, *, vital: bool = True) -> Store:
         return self._state.store(self._process, name)
 
     def has_store(self, name: str) -> bool:

@@ -7,6 +7,8 @@ from corral.base.time import Seconds
 
 STATUS_MAX: Final = 60_000  # A status has at most so many bytes.
 STATUSES_MAX: Final = 8  # A node keeps the statuses of so many names.
+PERMANENT_STATUS_MAX: Final = 8000  # A permanent status has at most so many bytes.
+PERMANENT_TOGETHER_MAX: Final = 600_000  # These bytes include the names, and about 30 more for each status.
 
 
 class HostState(NamedTuple):

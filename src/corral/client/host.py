@@ -6,7 +6,7 @@ from typing import Final, Literal
 
 import msgspec
 
-from corral.api.host import STATUS_MAX, Fenced, HostState, Mount, ProgramStatus
+from corral.api.host import PERMANENT_STATUS_MAX, STATUS_MAX, Fenced, HostState, Mount, ProgramStatus
 from corral.base.arguments import check_name
 from corral.base.errors import ClusterError, NotMember, OutOfRange
 from corral.base.hostmounts import split_options
@@ -83,8 +83,9 @@ async def fences(corrald: Askable) -> tuple[Fenced, ...]:
 
 async def set_status(corrald: Askable, name: str, data: bytes | None, valid: Seconds | None) -> None:
     check_name(name, "the name of a status", NAME_MAX)
-    if data is not None and len(data) > STATUS_MAX:
-        raise OutOfRange(f"a status has at most {STATUS_MAX} bytes, not {len(data)}")
+    kind, limit = ("a permanent status", PERMANENT_STATUS_MAX) if valid is None else ("a status", STATUS_MAX)
+    if data is not None and len(data) > limit:
+        raise OutOfRange(f"{kind} has at most {limit} bytes, not {len(data)}")
     await SET_STATUS.ask(corrald, name=name, data=data, valid=valid)
 
 

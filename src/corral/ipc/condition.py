@@ -3,12 +3,14 @@
 Times are seconds since 1970 by the clock of that node; 0 stands for a time that is not known.
 """
 
+from collections.abc import Iterable
 from enum import StrEnum
-from typing import Final
+from typing import Annotated, Final
 
 import msgspec
 
-from corral.base.ids import Incarnation, NodeId
+from corral.api.host import PERMANENT_STATUS_MAX
+from corral.base.ids import NAME_MAX, Incarnation, NodeId
 from corral.ipc.freezes import Freeze
 from corral.ipc.restart import WaitingMount, WaitKind
 
@@ -341,6 +343,25 @@ class KeptStatus(msgspec.Struct, frozen=True):
     is_fresh: bool
 
 
+class PermanentStatus(msgspec.Struct, frozen=True):
+    """`data` is None after a removal. `order` is the time of day of the change in microseconds, but always higher than
+    the order of the status that it has replaced."""
+
+    name: Annotated[str, msgspec.Meta(min_length=1, max_length=NAME_MAX)]
+    data: Annotated[bytes, msgspec.Meta(max_length=PERMANENT_STATUS_MAX)] | None
+    order: Annotated[int, msgspec.Meta(ge=0)]
+
+    def rank(self) -> tuple[int, bool, bytes]:
+        """Of two copies, each node keeps the one with the higher rank."""
+        return self.order, self.data is not None, self.data or b""
+
+
+def newest_data(copies: Iterable[PermanentStatus]) -> dict[str, bytes]:
+    """Returns the data of the statuses that are not removed, keyed by their names."""
+    newest = {each.name: each.data for each in sorted(copies, key=PermanentStatus.rank)}
+    return {name: data for name, data in newest.items() if data is not None}
+
+
 class KnownDatastore(msgspec.Struct, frozen=True):
     """A datastore in the configuration of a node."""
 
@@ -377,5 +398,7 @@ class NodeCondition(msgspec.Struct, frozen=True, kw_only=True):
     stopped_seconds: float = 0  # for how long a service of this node has been stopped for a recovery
     config_file: FileCondition | None = None
     statuses: tuple[KeptStatus, ...] = ()
+    permanent_digest: str = ""  # Nodes with equal permanent statuses have the same digest. It is empty without any.
+    permanent_error: str = ""  # This says why the node could not read or store them.
     datastores: tuple[KnownDatastore, ...] | None = None  # Versions before 0.4.0 do not report them.
     proxmox: ProxmoxStorages | None = None  # This is None on a host without Proxmox VE.

@@ -32,7 +32,7 @@ def local_status(layout: Layout, config: ClusterConfig, mounts: Mounts, running:
         states[node] = each.here if isinstance(each, Snapshot) else each
     answered = [each for each in found.values() if isinstance(each, Snapshot)]
     best = max(answered, key=lambda each: (each.membership.active, each.membership.quorate), default=None)
-    snapshot = None if best is None else Snapshot(best.asked, states, best.groups)
+    snapshot = None if best is None else Snapshot(best.asked, states, best.groups, best.permanent)
     if snapshot is not None:
         verdict = verdict_of(snapshot)
     elif running:

@@ -172,7 +172,7 @@ class StateNotKnown(HealthFinding, frozen=True):
 
 
 class Unchecked(HealthFinding, frozen=True):
-    what: Literal["version", "mounts", "space", "waits", "fencing", "file", "status", "proxmox"]
+    what: Literal["version", "mounts", "space", "waits", "fencing", "file", "status", "permanent", "proxmox"]
     detail: str = ""
 
     def cause(self, site: Site, node: NodeId) -> str:
@@ -186,6 +186,7 @@ class Unchecked(HealthFinding, frozen=True):
             "fencing": f"the first check of the fence agents on {site.node(node)} has not ended",
             "file": f"{site.node(node)} has not read {self.detail} in time, so an edit of it would not show",
             "status": f"the program with the status {self.detail} on {site.node(node)} has not renewed it",
+            "permanent": f"{site.node(node)} may forget the replicas of directories and other statuses: {self.detail}",
             "proxmox": f"the storages of Proxmox VE on {site.node(node)} are not known: {self.detail}",
         }[self.what]
 
@@ -195,6 +196,9 @@ class Unchecked(HealthFinding, frozen=True):
             return site.with_restart(node, site.step(node, text, ""))
         if self.what == "status":
             return site.step(node, "start that program again", "")
+        if self.what == "permanent":
+            text = "free space, or repair the disk and restart corrald; without other nodes, send each directory again"
+            return site.step(node, text, "")
         if self.what == "proxmox":
             text = "ask again; if this lasts, check the service that provides /etc/pve"
             return site.step(node, text, "systemctl status pve-cluster")

@@ -46,7 +46,7 @@ def time_of(snapshot: Snapshot) -> float:
 
 
 def replicas_of_directories(snapshot: Snapshot) -> list[tuple[str, Replica]]:
-    return directories.replicas_in(directories.merged(snapshot.statuses(directories.NAME).values()))
+    return [(each.path, each.replica) for _, each in sorted(directories.results_in(snapshot.permanent).items())]
 
 
 def _late_replicas(snapshot: Snapshot, seen: Overview) -> Failed:

@@ -563,6 +563,8 @@ def _not_checked(node: NodeId, state: NodeState) -> Failed:
         return
     if condition.mounts_error:
         yield CheckCode.NOT_CHECKED, node, findings.Unchecked("mounts", condition.mounts_error)
+    if condition.permanent_error:
+        yield CheckCode.NOT_CHECKED, node, findings.Unchecked("permanent", condition.permanent_error)
     for status in condition.statuses:
         if not status.is_fresh and status.name != GUESTS:  # The guests have a check of their own.
             yield CheckCode.NOT_CHECKED, node, findings.Unchecked("status", status.name)

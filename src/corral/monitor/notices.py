@@ -6,6 +6,7 @@ Notices are not queued. The next notice is the difference between that record an
 """
 
 import zlib
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
@@ -90,8 +91,9 @@ def of_health(verdict: Verdict, sent: Sent) -> Notice | None:
         for it in checks
         if not isinstance(it.fields, LateReplica)
     )
-    # The replicas in a failed target become late one after the other, and only the first causes a notice.
-    keys += sorted({(it.code, 0, it.fields.target) for it in checks if isinstance(it.fields, LateReplica)})
+    # The replicas in a failed target become late one after the other, so only a doubled number causes a notice.
+    late = Counter(it.fields.target for it in checks if isinstance(it.fields, LateReplica))
+    keys += sorted((CheckCode.GUEST_REPLICA_LATE, count.bit_length(), target) for target, count in late.items())
     if (checksum := _checksum(keys) if keys else 0) == sent.checks:
         return None
     facts = {"status": verdict.status, "previous": sent.status, "checks": checks}

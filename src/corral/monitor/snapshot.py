@@ -10,6 +10,7 @@ from contextlib import suppress
 from typing import Any, Final, TypeVar
 
 import msgspec
+from msgspec.structs import replace
 
 from corral.api.host import ProgramStatus
 from corral.asking import Corrald, silence
@@ -20,6 +21,7 @@ from corral.base.time import SECOND
 from corral.config.names import NodeNames
 from corral.ipc import answers
 from corral.ipc.answers import Askable, MembershipState, NodeAnswer, NodeState, Question, ServiceGroupState
+from corral.ipc.condition import newest_data
 
 T = TypeVar("T")
 
@@ -53,11 +55,13 @@ class NotKnown(msgspec.Struct, frozen=True):
 
 class Snapshot(msgspec.Struct, frozen=True):
     """The state of the whole cluster. `asked` is the node that collected the answers. `nodes` has every configured
-    node, in the order of the ids. `groups` are the service groups of the whole cluster as the asked node knows them."""
+    node, in the order of the ids. `groups` are the service groups of the whole cluster as the asked node knows them.
+    `permanent` has the permanent statuses by their names."""
 
     asked: NodeId
     nodes: dict[NodeId, NodeState | NotKnown]
     groups: list[ServiceGroupState] = []
+    permanent: dict[str, bytes] = {}
 
     @property
     def here(self) -> NodeState:
@@ -115,9 +119,23 @@ async def take_snapshot(
             groups = await answers.SERVICE_GROUPS.ask(corrald)
             if not isinstance(states.get(membership.node), NodeState):
                 states[membership.node] = await _own_state(corrald, membership)
+            return await _with_permanent(corrald, Snapshot(membership.node, states, groups), limit_s)
     except TimeoutError:
         raise silence(limit_s + OWN_LIMIT_S) from None
-    return Snapshot(membership.node, states, groups)
+
+
+async def _with_permanent(corrald: Askable, snapshot: Snapshot, limit_s: float) -> Snapshot:
+    """Adds the permanent statuses. Nodes that have just joined may have other ones, so it asks one for each digest."""
+    digests = {node: it.condition.permanent_digest if it.condition else "" for node, it in snapshot.known.items()}
+    own, nodes = digests[snapshot.asked], dict(snapshot.nodes)
+    copies = await answers.PERMANENT_STATUSES.ask(corrald) if own else []
+    if others := {digest: node for node, digest in digests.items() if digest not in ("", own)}.values():
+        for node, found in (await ask_nodes(corrald, answers.PERMANENT_STATUSES, others, limit_s=limit_s)).items():
+            if isinstance(found, NotKnown):
+                nodes[node] = found
+            else:
+                copies += found
+    return replace(snapshot, nodes=nodes, permanent=newest_data(copies))
 
 
 async def snapshot_at(socket: str, nodes: Collection[NodeId] | None = None) -> Snapshot:

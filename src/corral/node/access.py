@@ -48,6 +48,7 @@ QUESTIONS: Final = frozenset(
         "paths",
         "statistics",
         "status.get",
+        "status.list",
         "timing",
         "waits",
     }

@@ -14,6 +14,7 @@ from corral.ipc import log as logged
 from corral.ipc.page import PAGE_SIZE, PageWriter
 from corral.node.answers.condition import ConditionWatch
 from corral.node.answers.metrics import Measuring
+from corral.node.answers.permanent import PermanentStatuses, read_statuses
 from corral.node.answers.relay import Relay
 from corral.node.answers.status import Answers
 from corral.node.control import ControlSocket
@@ -65,6 +66,7 @@ async def assemble(node: NodeParts, departure: Departure, answers: Answers, stac
     # This comes first, because it takes the lock that keeps a second corrald out of this directory.
     stored = await read_state(world, node.roster, partial(_state_hangs, node))
     members = await read_members(world, partial(log.note, "group"))
+    statuses = await read_statuses(world)
     leftovers = LeftoverWriters(world, machine.control, log)
     await leftovers.end(node.config, node.paths.participants, node.paths.socket, has_memory=bool(stored.state.record))
     node.me = NodeIncarnation(node.node, stored.state.incarnation)
@@ -75,6 +77,8 @@ async def assemble(node: NodeParts, departure: Departure, answers: Answers, stac
     views = Views(node, departure)
     _make_links(node, closing, stored, departure)
     _make_supervision(node, closing, answers)
+    node.permanent = PermanentStatuses(world, node.relay.ask, *statuses)
+    closing.engines.callback(node.permanent.close)
     stack.push_async_callback(node.supervisor.end_all, "corrald ends")
     node.supervisor.writers_changed = leftovers.note
     _make_fencing(node, closing, stored, leftovers)

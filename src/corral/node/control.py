@@ -56,7 +56,7 @@ HASTY_MAX: Final = 256  # further ones that are refused before the caller is: an
 UNREAD_MAX: Final = 16 << 20  # bytes a caller may leave unread
 NOTICES: Final = 20
 NOTICES_NS: Final = 10 * SECOND
-# All other questions read, so a bug in their answers is no reason to end a process.
+# No other question changes membership or fencing, so a bug in their answers is no reason to end a process.
 CHANGING: Final = frozenset(
     {"config.change", "config.reset", "fence.ack", "fence.node", "leave", "restart", "status.set"}
 )

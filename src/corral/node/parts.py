@@ -26,6 +26,7 @@ from corral.ipc.control import Attached, AttachedDatastore
 from corral.ipc.page import PageWriter
 from corral.node.answers.condition import ConditionWatch, ReadStorages
 from corral.node.answers.metrics import Measuring, RecoveryTimes
+from corral.node.answers.permanent import PermanentStatuses
 from corral.node.answers.relay import Relay
 from corral.node.answers.report import ReadRecords
 from corral.node.control import ControlSocket
@@ -116,6 +117,7 @@ class NodeParts:
     disk_watch: DiskWatch
     control: ControlSocket
     relay: Relay
+    permanent: PermanentStatuses
     measuring: Measuring
     condition: ConditionWatch | None = None
     groups: GroupService

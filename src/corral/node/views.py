@@ -88,6 +88,7 @@ class Views:
         node.views += 1
         if node.condition is not None:
             node.condition.installed(event.view, event.left)
+        node.permanent.installed(each for each in event.view.nodes if each != node.node)
         node.active = False
         attachments: dict[NodeIncarnation, Attachment] = {}
         for member, data in event.attachments:

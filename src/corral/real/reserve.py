@@ -1,6 +1,6 @@
 """The reserve file of a state directory. It keeps space for the writes that a node needs when the disk is full.
 
-HOST-4  A write of a store or of a starting participant fails for lack of space only when the reserve is gone.
+HOST-4  A write of a vital store or of a starting participant fails for lack of space only when the reserve is gone.
 """
 
 import errno
@@ -17,13 +17,14 @@ STEP: Final = 8 << 10  # The program that has filled the disk takes whatever a w
 FULL: Final = (errno.ENOSPC, errno.EDQUOT)
 
 
-def spending(directory: str | os.PathLike[str], write: Callable[[], T]) -> T:
-    """Calls `write`, and repeats it after each step of the reserve while it fails for lack of space."""
+def spending(directory: str | os.PathLike[str] | None, write: Callable[[], T]) -> T:
+    """Calls `write`, and repeats it after each step of the reserve while it fails for lack of space. A `directory`
+    of None has no reserve."""
     while True:
         try:
             return write()
         except OSError as error:
-            if error.errno not in FULL or not _release(os.path.join(directory, NAME)):
+            if error.errno not in FULL or directory is None or not _release(os.path.join(directory, NAME)):
                 raise
 
 

@@ -134,17 +134,22 @@ _ADVICE: Final = (
 # --- the file -------------------------------------------------------------------------------------------------------
 
 
+def store_path(directory: str, name: str) -> str:
+    return os.path.join(directory, f"{name}.store")
+
+
 @final
 class RealStore:
     """All file operations run in the one thread of `workers`, so appends and replaces keep the order of their calls."""
 
-    def __init__(self, workers: Workers, directory: str, name: str) -> None:
+    def __init__(self, workers: Workers, directory: str, name: str, *, vital: bool = True) -> None:
         assert name, "a store needs a name"
         assert "/" not in name, f"store name {name!r}"
         assert not name.startswith("."), f"store name {name!r}"
-        self.path: Final = os.path.join(directory, f"{name}.store")
+        self.path: Final = store_path(directory, name)
         self._workers = workers
         self._directory = directory
+        self._reserve = directory if vital else None
         self._fd = -1
         self._sequence = 0
         self._end = 0
@@ -203,7 +208,7 @@ class RealStore:
         if self._end + len(frame) > STORE_MAX:
             raise OSError(errno.EFBIG, f"{self.path} would grow over {STORE_MAX >> 20} MiB: replace its records first")
         try:
-            spending(self._directory, lambda: _pwrite_all(self._fd, frame, self._end))
+            spending(self._reserve, lambda: _pwrite_all(self._fd, frame, self._end))
         except OSError as error:
             self._cut_back(error)
             raise OSError(
@@ -233,9 +238,9 @@ class RealStore:
         fd = -1
         try:
             flags = os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC
-            fd = spending(self._directory, lambda: os.open(temporary, flags, 0o600))
+            fd = spending(self._reserve, lambda: os.open(temporary, flags, 0o600))
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            spending(self._directory, lambda: _pwrite_all(fd, content, 0))
+            spending(self._reserve, lambda: _pwrite_all(fd, content, 0))
         except OSError as error:
             if fd >= 0:
                 os.close(fd)

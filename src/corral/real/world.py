@@ -26,7 +26,7 @@ from corral.real.page import map_page
 from corral.real.pki.identity import NodeCertificate
 from corral.real.proc.process import RealProcesses
 from corral.real.pulse import Pulse
-from corral.real.store import RealStore
+from corral.real.store import RealStore, store_path
 from corral.real.turn import Turn
 from corral.real.workers import Workers
 
@@ -146,7 +146,7 @@ class RealWorld:
         self._disks = OpenDisks()
         self._turn = Turn(self._loop)
         self.polling: Final = self._turn.polling
-        self._store_workers = Workers(self._loop, "store", 1)
+        self._store_workers = {vital: Workers(self._loop, "store", 1) for vital in (True, False)}
         self._disk_workers = Workers(self._loop, "disk", THREADS, self.polling)
         self._process_workers = Workers(self._loop, "process", 2)
         self._rng = Random(os.urandom(16))
@@ -202,14 +202,14 @@ class RealWorld:
     def random_bytes(self, count: int) -> bytes:
         return os.urandom(count)
 
-    def store(self, name: str) -> RealStore:
+    def store(self, name: str, *, vital: bool = True) -> RealStore:
         store = self._stores.get(name)
         if store is None:
-            store = self._stores[name] = RealStore(self._store_workers, self._state_directory, name)
+            store = self._stores[name] = RealStore(self._store_workers[vital], self._state_directory, name, vital=vital)
         return store
 
     def has_store(self, name: str) -> bool:
-        return os.path.exists(self.store(name).path)
+        return os.path.exists(store_path(self._state_directory, name))
 
     async def disk(self, name: str, *, shared: bool = False, alone: bool = False, read_only: bool = False) -> RealDisk:
         """Opens a disk. `shared`, `alone` and `read_only` have the same meaning as in `open_disk`."""
@@ -263,7 +263,7 @@ class RealWorld:
             self._turn.close()
         self._disks.close()
         reminder = self._loop.call_later(CLOSE_SECONDS, self._log_transfers)
-        for workers in (self._store_workers, self._disk_workers, self._process_workers):
+        for workers in (*self._store_workers.values(), self._disk_workers, self._process_workers):
             await workers.wait_idle()
             workers.close()
         reminder.cancel()

@@ -359,6 +359,7 @@ def test_health_knows_the_replica_of_a_directory_on_each_node_and_after_a_restar
     images.run("create")
     images.refused("send", str(target := tmp_path / "target"), "--every=1h", node=2)
     assert on(2, "node", "restart").returncode == 0
+    assert str(target).encode() in (images.mounted.layout.node(1).state / "statuses.store").read_bytes(), "REPL-5"
     (found,) = late()
     assert (found["guest"], found["age_seconds"]) == (str(images.path(2)), None)
     assert "does not exist" in found["error"]

@@ -20,48 +20,17 @@ from corral.ipc.restart import WaitingMount, WaitKind
 from corral.node.answers.causes import cause_of_node
 from corral.node.answers.condition import config_digests
 from corral.node.parts import NodeExit
-from corral.node.supervision.hostmounts import Expected, KernelMount, MountTables, Place
+from corral.node.supervision.hostmounts import Expected, Place
 from corral.participant.endpoint import native_endpoint
 from corral.participant.lockspace import NativeLockspace
 from corral.participant.participant import Participant
 from tests.simulator import harness
+from tests.support.nodes.mounttable import GUARDIAN, Kernel
 from tests.support.nodes.nodes import PATHS, Cluster
 
 PLACE = Place(0, "/srv")
-GUARDIAN = 99999
 FAILED = WaitingMount(WaitKind.FAILURE, "/srv", "/dev/sdb", "ro", "home", 5, reason="it has crashed", attempts=2)
 RESTARTING = replace(FAILED, kind=WaitKind.RESTART, reason="", grace_ends=125)
-
-
-class Kernel:
-    """Implements `HostMounts`. A mount stays in the table when its process ends."""
-
-    def __init__(self):
-        self.servers = {}  # the process of each place
-        self.expected = ()
-        self.notes = b""
-        self.namespace = 0  # of the processes
-        self.hangs = self.read_only = False
-        self.alive = lambda process: True
-        self.waiting = None  # A guardian shows this while no process serves.
-        self.unlisted = frozenset()  # These pids serve a mount that is in no table.
-
-    async def look(self, pids, places):
-        if self.hangs:
-            await asyncio.Event().wait()
-        mounts = [
-            KernelMount(place, "/dev/sdb", self.read_only, process.pid)
-            if self.alive(process)
-            else KernelMount(place, "/dev/sdb", self.read_only, GUARDIAN if self.waiting else 0, 0, self.waiting)
-            for place, process in self.servers.items()
-        ]
-        return MountTables(tuple(mounts), self.expected, dict.fromkeys(pids, self.namespace), self.unlisted)
-
-    async def recall(self):
-        return self.notes
-
-    def remember(self, data):
-        self.notes = data
 
 
 class Mounting(Cluster):

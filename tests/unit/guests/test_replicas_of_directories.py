@@ -1,46 +1,46 @@
-"""The results of the transfers of directories, as several nodes keep them."""
+"""The results of the transfers of directories."""
 
-from random import Random
-
+import msgspec
 import pytest
 
-from corral import ClusterError, ProgramStatus
 from corral.guests.records import Replica
-from corral.guests.replicas.directories import NO_ROOM, Result, expected, forgotten, merged, pack, replicas_in, sent
+from corral.guests.replicas.directories import (
+    ERRORS_MAX,
+    NO_ROOM,
+    UNWATCHED_MAX,
+    Result,
+    fitted,
+    results_in,
+    status_name,
+    surplus,
+    updated,
+)
+
+CASES = {  # Each state has a time, an error and a period.
+    "a mistyped target": ([], (0, "no host", 0), None),
+    "the first announcement": ([], (0, "", 60), (0, "", 60)),
+    "a later announcement": ([(5, "full", 60)], (0, "", 60), None),
+    "a new period": ([(5, "full", 600)], (0, "", 60), (5, "full", 60)),
+    "a failure": ([(3, "", 60), (5, "", 60)], (0, "full", 0), (5, "full", 60)),
+    "a node has missed the period": ([(5, "", 0), (5, "full", 60)], (7, "", 0), (7, "", 60)),
+}
 
 
-@pytest.mark.parametrize("seed", range(20))
-def test_the_last_command_counts_on_any_node_and_with_any_clock(seed):
-    random, statuses, model = Random(seed), {}, {}
-    for step in range(1, 100):
-        path, target, now = random.choice(("/a", "/b")), random.choice("xy"), random.randrange(1000)
-        known, every, error = merged(statuses.values()), random.choice((0, 0, step)), random.choice(("", "full"))
-        if random.random() < 0.2:
-            known, model = forgotten(known, path, now), {key: it for key, it in model.items() if key[0] != path}
-        else:
-            known = sent(known, Result(path, path, Replica(target, 0 if error else step, error, every), now))
-            if every or not error or (path, target) in model:
-                old = model.get((path, target), Replica(target))
-                model[path, target] = Replica(target, old.time if error else step, error, every or old.every)
-        statuses[random.randrange(3)] = ProgramStatus(pack(known), True)
-        assert {(name, it.target): it for name, it in replicas_in(merged(statuses.values()))} == model
+@pytest.mark.parametrize(("copies", "new", "wanted"), CASES.values(), ids=CASES)
+def test_the_state_of_a_replica_after_a_transfer(copies, new, wanted):
+    assert updated([Replica("x", *each) for each in copies], Replica("x", *new)) == (wanted and Replica("x", *wanted))
 
 
-def test_a_transfer_by_hand_keeps_the_period_that_only_an_absent_node_knows():
-    timer = expected({}, announced := Result("a", "/a", Replica("x", every=60), 1))
-    by_hand = sent({}, Result("a", "/a", Replica("x", 5, "a warning"), 5))
-    both = merged(ProgramStatus(pack(each), True) for each in (by_hand, timer))
-    assert replicas_in(expected(both, announced)) == [("/a", Replica("x", 5, "a warning", 60))]
+def test_only_the_oldest_transfers_by_hand_make_room():
+    replicas = [Replica("x", n + 1, every=0 if n else 60) for n in range(UNWATCHED_MAX + 2)]
+    statuses = {status_name(f"{n}", "x"): msgspec.json.encode(Result("/a", it)) for n, it in enumerate(replicas)}
+    others = {"backup": statuses[status_name("2", "x")], status_name("\udcff", "y"): b'{"path":"\xff"}'}
+    assert surplus(results_in(statuses | others)) == [status_name("1", "x")]
 
 
-def failures(count):
-    text = Random(0).randbytes
-    replicas = (Replica("backup:/srv", 1_800_000_000 + n, text(100).hex(), 3600) for n in range(count))
-    return {n: Result(text(16).hex(), f"/srv/data/images/{n}", it, it.time) for n, it in enumerate(replicas)}
-
-
-def test_no_watched_replica_is_left_out_for_lack_of_room():
-    kept = replicas_in(merged([ProgramStatus(pack(failures(1500)), True), ProgramStatus(b"damaged", True)]))
-    assert [each.error for _, each in kept] == [NO_ROOM] * 1500
-    with pytest.raises(ClusterError, match="too many directories"):
-        pack(failures(5000))
+def test_the_failure_of_a_target_leaves_only_some_long_errors():
+    results = {}
+    for n in range(ERRORS_MAX + 2):
+        results[n] = Result("/a", fitted(results, Replica("x", error="long")))
+    assert [each.replica.error for each in results.values()] == ["long"] * ERRORS_MAX + [NO_ROOM] * 2
+    assert not fitted(results, Replica("x", 5)).error

@@ -5,6 +5,7 @@ import json
 import time
 from types import SimpleNamespace
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
@@ -179,15 +180,18 @@ def test_a_child_of_the_program_may_deliver_the_notice_later(tmp_path):
     asyncio.run(run())
 
 
-def test_only_the_first_late_replica_in_a_target_causes_a_notice():
+def test_late_replicas_in_one_target_cause_a_notice_when_their_number_has_doubled():
     def notice(targets, sent):
         results = {
-            n: directories.Result(f"{n}", f"/{n}", Replica(it, 0, "full", 60), 1) for n, it in enumerate(targets)
+            directories.status_name(f"{n}", it): msgspec.json.encode(
+                directories.Result(f"/{n}", Replica(it, 0, "full", 60))
+            )
+            for n, it in enumerate(targets)
         }
-        status = KeptStatus(directories.NAME, directories.pack(results), True)
-        return notices.of_health(verdict_of(snapshot_of({1: state_of(1, condition={"statuses": (status,)})})), sent)
+        return notices.of_health(verdict_of(msgspec.structs.replace(snapshot_of(), permanent=results)), sent)
 
-    first = notice("x", notices.Sent(0))
+    first = notice("xx", notices.Sent(0))
     assert "replica of the directory" in first.document["text"]
-    assert notice("xx", first.sent) is None
-    assert notice("xy", first.sent)
+    assert notice("xxx", first.sent) is None
+    assert notice("xxxx", first.sent)
+    assert notice("xxy", first.sent)

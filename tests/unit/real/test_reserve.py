@@ -29,6 +29,9 @@ def test_a_store_fails_only_when_the_reserve_is_used_up(tmp_path: Path, monkeypa
         store = world.store("promises")
         await store.append([RECORD])
         await store.replace([RECORD])
+        with pytest.raises(OSError, match="No space left"):
+            await world.store("notes", vital=False).replace([RECORD] * 2)
+        (tmp_path / "notes.store").unlink(missing_ok=True)
         for _ in range(3):
             await store.append([RECORD])
         with pytest.raises(OSError, match="No space left"):

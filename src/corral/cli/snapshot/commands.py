@@ -151,7 +151,7 @@ def schedule(
     if (every is None) != (rule is None) or (off and every) or (send and not every):
         raise click.UsageError("give both --every and --keep, or only --off")
     if off and "/" in guest:
-        print_result(as_json, {"result": (line := results.forget(socket, guest))}, line)
+        print_result(as_json, {"result": (line := asyncio.run(results.forget(socket, guest)))}, line)
         return
     targets = tuple(dict.fromkeys(map(replicas.normalized, send)))
     if len(targets) > TARGETS_MAX or (bandwidth and not targets):

@@ -2,68 +2,77 @@
 
 import asyncio
 import os
-import time
-from collections.abc import Callable
-from contextlib import suppress
-from functools import partial
-from pathlib import Path
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from typing import Final
 
-import corral
+import msgspec
+
+from corral.asking import Corrald, silence
 from corral.base.errors import ClusterError
 from corral.cli.output import tell
+from corral.client.host import set_status, statuses
 from corral.guests.records import Replica, sendable
-from corral.guests.replicas import directories
-from corral.guests.replicas.directories import Result, Results
-from corral.guests.snapshots.subject import GUEST, Subject, try_lock
+from corral.guests.replicas.directories import Result, fitted, results_in, status_name, surplus, updated
+from corral.guests.snapshots.subject import GUEST, Subject
+from corral.ipc.answers import PERMANENT_STATUSES
+from corral.ipc.condition import newest_data
 
-WAIT_S: Final = 60
-
-
-def _change(socket: str, change: Callable[[Results], Results]) -> bool:
-    """Changes the results of directories, and returns False if they stay as they are."""
-
-    async def run() -> bool:
-        async with asyncio.timeout(WAIT_S), corral.connect(socket) as cluster:
-            old = directories.merged((await cluster.statuses(directories.NAME)).values())
-            if (new := change(old)) != old:
-                await cluster.set_status(directories.NAME, directories.pack(new), valid=None)
-        return new != old
-
-    path = Path(socket).with_name("replicas.lock")
-    with open(os.open(path, os.O_CREAT | os.O_NOFOLLOW, 0o600), "rb") as lock, suppress(TimeoutError):
-        if try_lock(lock.fileno(), WAIT_S):
-            return asyncio.run(run())
-    raise ClusterError("corrald or another `corral snapshot` on this host hangs; see `corral health`")
+WAIT_S: Final = 30
 
 
-def _name_of(directory: Subject) -> str:
-    return " ".join((*directory.mounts, directory.key))
+@asynccontextmanager
+async def _asking(socket: str) -> AsyncIterator[Corrald]:
+    corrald = Corrald(socket, limit_s=WAIT_S)
+    try:
+        async with asyncio.timeout(WAIT_S):
+            yield corrald
+    except TimeoutError:
+        raise silence(WAIT_S) from None
+    finally:
+        await corrald.close()
 
 
-async def _record_for_guest(socket: str, uuid: str, replica: Replica) -> None:
+async def _results(corrald: Corrald) -> dict[str, Result]:
+    return results_in(newest_data(await PERMANENT_STATUSES.ask(corrald)))
+
+
+async def _record_for_directory(socket: str, directory: Subject, replica: Replica) -> None:
+    name = status_name(" ".join((*directory.mounts, directory.key)), replica.target)
+    async with _asking(socket) as corrald:
+        copies = [results_in({name: each.data}) for each in (await statuses(corrald, name)).values()]
+        if new := updated([each[name].replica for each in copies if each], replica):
+            results = await _results(corrald)
+            for old in surplus(results):
+                await set_status(corrald, old, None, None)
+            result = Result(sendable(str(directory.original())), fitted(results, new))
+            await set_status(corrald, name, msgspec.json.encode(result), None)
+
+
+async def _record_for_guest(socket: str, guest: Subject, replica: Replica) -> None:
     from corral.guests.operations import connected
 
     async with connected(socket, tell) as operations:
-        await operations.note_replica(uuid, replica)
+        await operations.note_replica(guest.key.removeprefix(GUEST), replica)
 
 
 def record(socket: str, subject: Subject, replica: Replica) -> None:
     """A replica without a time and without an error announces the transfer of a directory."""
+    store = _record_for_guest if subject.key.startswith(GUEST) else _record_for_directory
     try:
-        if subject.key.startswith(GUEST):
-            asyncio.run(_record_for_guest(socket, subject.key.removeprefix(GUEST), replica))
-        else:
-            result = Result(_name_of(subject), sendable(str(subject.original())), replica, int(time.time()))
-            add = directories.sent if replica.time or replica.error else directories.expected
-            _change(socket, lambda results: add(results, result))
+        asyncio.run(store(socket, subject, replica))
     except (ClusterError, OSError) as error:
-        tell(f"health and the dashboard will not show this transfer: {error}; is this node up, and upgraded?")
+        tell(f"health and the dashboard may not show this transfer: {error}; see `corral health`")
 
 
-def forget(socket: str, path: str) -> str:
+async def forget(socket: str, path: str) -> str:
     """Forgets the replicas of a directory, which need not exist any more. Nor does its datastore."""
-    for each in map(sendable, (os.path.abspath(path), os.path.realpath(path))):
-        if _change(socket, partial(directories.forgotten, path=each, now=int(time.time()))):
-            return f"health and the metrics no longer show the replicas of {each}; its snapshots and points stay"
+    async with _asking(socket) as corrald:
+        results = await _results(corrald)
+        for resolve in (os.path.abspath, os.path.realpath):
+            found = sendable(resolve(path))
+            if names := [name for name, each in results.items() if each.path == found]:
+                for name in names:
+                    await set_status(corrald, name, None, None)
+                return f"health and the metrics no longer show the replicas of {found}; its snapshots and points stay"
     raise ClusterError(f"no replica of {path} is known; use the path that `corral health` shows")

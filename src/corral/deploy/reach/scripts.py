@@ -81,6 +81,7 @@ tar -C "$new" --no-same-owner -xf -
 old=/var/lib/corral/before-takeover
 mkdir -p $old
 for each in /var/lib/corral/*.store; do [ ! -e "$each" ] || mv --backup=t "$each" $old; done
+[ ! -e $old/statuses.store ] || mv $old/statuses.store /var/lib/corral
 cp --backup=t /etc/corral/cluster.toml $old
 mv "$new"/*.store /var/lib/corral
 cp "$new/cluster.toml" /etc/corral/.cluster.toml.new

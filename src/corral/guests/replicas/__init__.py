@@ -5,7 +5,7 @@
     base     the last point of a subject, from which the next one is cloned
     chunk    an aligned part of a file with 64 KiB, which has one hash
 
-REPL-1 to REPL-4 are invariants (docs/internals/invariants.md). These are the modules:
+REPL-1 to REPL-5 are invariants (docs/internals/invariants.md). These are the modules:
 
     pure       messages    the messages between a sender and a receiver
                expiry      the choice of the points that are too old

@@ -1,97 +1,66 @@
 """The results of the transfers of directories, for health and the metrics. This is pure code.
 
-A directory has no record as a protected guest has. So the command that sends it reads the results of all nodes, adds
-its own, and leaves them all with its corrald as a permanent status. For each directory and target, the newest counts.
+A directory has no record as a protected guest has. So the command that sends it sets a permanent status, one for each
+directory and target.
 """
 
-import zlib
-from collections.abc import Iterable
+import hashlib
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Final
 
 import msgspec
-from msgspec.structs import replace
 
-from corral import ClusterError, ProgramStatus
 from corral.guests.records import TEXT_MAX, Replica
-from corral.guests.status import PACKED_MAX
 
-NAME: Final = "corral:replicas"
-UNWATCHED_MAX: Final = 500  # So many results without a period are kept, and as many forgotten ones.
+PREFIX: Final = "corral:replica:"
+UNWATCHED_MAX: Final = 500  # So many results without a period are kept.
+ERRORS_MAX: Final = 100  # So many results have the text of their error, so that all have room for a failure.
 NO_ROOM: Final = "the output of `corral snapshot send` has the cause"
 
 
 class Result(msgspec.Struct, frozen=True):
-    """The last transfer of the directory `path`, which `subject` identifies on all nodes. `order` is the time of day of
-    this result, but always higher than that of the one before. `forgotten` is the order of the last
-    request to forget the replica, which leaves an empty one."""
+    """The state of a replica after the last transfer. `path` is the directory on the host that has sent it."""
 
-    subject: str
     path: str
     replica: Replica
-    order: int
-    forgotten: int = 0
-
-    @property
-    def key(self) -> tuple[str, str]:
-        return self.subject, self.replica.target
 
 
-Results = dict[tuple[str, str], Result]
+def status_name(directory: str, target: str) -> str:
+    """`directory` is a text that identifies the directory on all nodes."""
+    return PREFIX + hashlib.sha256(f"{directory}\0{target}".encode(errors="surrogateescape")).hexdigest()[:24]
 
 
-def _after(old: Result, new: Result) -> Result:
-    """A failure keeps the time of the last point, and a transfer by hand keeps the period of the timer."""
-    if old.order < new.forgotten:
-        return new
-    time, every = new.replica.time or old.replica.time, new.replica.every or old.replica.every
-    return replace(new, replica=replace(new.replica, time=time, every=every), forgotten=old.forgotten)
+def results_in(statuses: Mapping[str, bytes]) -> dict[str, Result]:
+    """Returns the results among the permanent statuses, keyed by status name."""
+    found = {}
+    for name, data in statuses.items():
+        if name.startswith(PREFIX):
+            with suppress(msgspec.DecodeError, UnicodeDecodeError):
+                found[name] = msgspec.json.decode(data, type=Result)
+    return found
 
 
-def merged(statuses: Iterable[ProgramStatus]) -> Results:
-    found: list[Result] = []
-    for status in statuses:
-        with suppress(zlib.error, msgspec.DecodeError):
-            found += msgspec.json.decode(zlib.decompress(status.data), type=list[Result])
-    results: Results = {}
-    for each in sorted(dict.fromkeys(found), key=lambda each: each.order):
-        results[each.key] = _after(results.get(each.key, each), each)
-    return results
+def updated(copies: Sequence[Replica], new: Replica) -> Replica | None:
+    """Returns the state of a replica after a transfer, or None if there is nothing to store. `copies` has its earlier
+    state on each node. `new` without a time and without an error announces a transfer, which may never end.
+
+    A failure keeps the time of the last point, and a transfer by hand keeps the period of the timer. A mistyped target
+    of a transfer by hand leaves no result."""
+    old = max(copies, key=lambda each: (bool(each.every), each.time), default=Replica(new.target))
+    if not new.time and not new.error:
+        return None if old.every == new.every else Replica(new.target, old.time, old.error, new.every)
+    new = Replica(new.target, new.time or old.time, new.error[:TEXT_MAX], new.every or old.every)
+    return new if new.time or new.every else None
 
 
-def replicas_in(results: Results) -> list[tuple[str, Replica]]:
-    """Returns each replica that exists or is expected, after the path of its directory."""
-    return [(each.path, each.replica) for each in results.values() if each.replica.time or each.replica.every]
+def surplus(results: Mapping[str, Result]) -> list[str]:
+    """Returns the names of the oldest results without a period, so that transfers by hand never use up the room."""
+    unwatched = sorted((each.replica.time, name) for name, each in results.items() if not each.replica.every)
+    return [name for _, name in unwatched[:-UNWATCHED_MAX]]
 
 
-def sent(results: Results, new: Result) -> Results:
-    """Adds a result. A mistyped target of a transfer by hand leaves no entry."""
-    old, replica = results.get(new.key, new), replace(new.replica, error=new.replica.error[:TEXT_MAX])
-    new = _after(old, replace(new, replica=replica, order=max(new.order, old.order + 1)))
-    return results | {new.key: new} if new.replica.time or new.replica.every else results
-
-
-def expected(results: Results, new: Result) -> Results:
-    """Adds the period of a timer before its first transfer, which may never end."""
-    return results if new.key in results and results[new.key].replica.every else sent(results, new)
-
-
-def forgotten(results: Results, path: str, now: int) -> Results:
-    def emptied(old: Result) -> Result:
-        order = max(now, old.order + 1)
-        return Result(old.subject, path, Replica(old.replica.target), order, order)
-
-    return results | {key: emptied(each) for key, each in results.items() if each.path == path}
-
-
-def pack(results: Results) -> bytes:
-    """Returns the status. If that is too large, it replaces the errors, and at last raises ClusterError."""
-    ordered = sorted(results.values(), key=lambda each: each.order)
-    kept, others = [it for it in ordered if it.replica.every], [it for it in ordered if not it.replica.every]
-    for exists in (True, False):
-        kept += [it for it in others if bool(it.replica.time) == exists][-UNWATCHED_MAX:]
-    short = [replace(it, replica=replace(it.replica, error=it.replica.error and NO_ROOM)) for it in kept]
-    for each in (kept, short):
-        if len(packed := zlib.compress(msgspec.json.encode(each))) <= PACKED_MAX:
-            return packed
-    raise ClusterError("too many directories have replicas; forget one with `corral snapshot schedule DIRECTORY --off`")
+def fitted(results: Mapping[str, Result], new: Replica) -> Replica:
+    """Replaces the error of `new` by a short text if many transfers have failed."""
+    is_crowded = sum(each.replica.error not in ("", NO_ROOM) for each in results.values()) >= ERRORS_MAX
+    return msgspec.structs.replace(new, error=NO_ROOM) if new.error and is_crowded else new

@@ -83,8 +83,10 @@ class Answers:
             "report.ask": lambda arguments: self._report.redacted(arguments),
             "report.records": lambda _arguments: self._report.records(),
             "statistics": self._statistics,
+            "status.copy": lambda arguments: node.permanent.copy(arguments),
             "status.get": self._statuses,
-            "status.set": lambda arguments: self._watch.set_status(arguments),
+            "status.list": lambda _arguments: list(node.permanent.kept.values()),
+            "status.set": self._set_status,
             "unit": self._unit,
             "waits": lambda arguments: self._waits.listed(public=bool(arguments.get(PUBLIC))),
             "waits.details": lambda arguments: self._waits.details(arguments),
@@ -160,7 +162,16 @@ class Answers:
         return mounts
 
     def _statuses(self, arguments: Arguments) -> list[KeptStatus]:
-        return [each for each in self._watch.statuses.at(self._node.world.now()) if each.name == arguments.get("name")]
+        name = arguments.get("name")
+        if isinstance(name, str) and (status := self._node.permanent.kept.get(name)) and status.data is not None:
+            return [KeptStatus(name, status.data, is_fresh=True)]
+        return [each for each in self._watch.statuses.at(self._node.world.now()) if each.name == name]
+
+    async def _set_status(self, arguments: Arguments) -> None:
+        if arguments.get("valid", 0) is None:
+            await self._node.permanent.set(arguments)
+        else:
+            self._watch.set_status(arguments)
 
     def _unit(self, arguments: Arguments) -> Any:
         node, units = self._node, self._node.machine.units
@@ -182,6 +193,8 @@ class Answers:
         return msgspec.structs.replace(
             condition,
             config_file=file,
+            permanent_digest=node.permanent.digest,
+            permanent_error=node.permanent.error,
             fence_problems=tuple(node.fencing.watch.agent_problems),
             stopped_seconds=node.recovery_times.longest(node.world.now()) / 1e9,
         )
