@@ -92,6 +92,7 @@ COMPILED = (
     "corral/gfs/durability.py",
     "corral/gfs/space/commits.py",
     "corral/gfs/space/creation.py",
+    "corral/gfs/cache/closedtrees.py",
     "corral/gfs/cache/data.py",
     "corral/gfs/demotion.py",
     "corral/gfs/disk/device.py",

@@ -7,8 +7,8 @@ a node frees an inode only under that glock in EX. Before the inode's glock is g
 (`Volume.show_use`). It shows the other nodes that the file is in use here, and is kept until that ends (GFS-27).
 """
 
-from collections.abc import Callable, Coroutine
-from typing import Any, Final, final
+from collections.abc import Callable
+from typing import Final, final
 
 from corral.api.locknames import name_glock
 from corral.gfs.cache.inode import Inode
@@ -22,15 +22,15 @@ from corral.gfs.volume import Volume
 
 @final
 class Demotion:
-    """Carries out the demotions of a mount. `reclaim(number, formal)` frees an inode if it has no names left and is not
-    in use."""
+    """Carries out the demotions of a mount. `reclaim(number, formal)` frees an inode in the background if it has no
+    names left and is not in use."""
 
     def __init__(
         self,
         volume: Volume,
         records: RecordLocks,
         executables: Executables,
-        reclaim: Callable[[int, int], Coroutine[Any, Any, None]],
+        reclaim: Callable[[int, int], None],
     ) -> None:
         self.executables: Final = executables
         self.volume: Final = volume
@@ -79,7 +79,7 @@ class Demotion:
         locks.synced(glock, target)
         if glock.kind == IOPEN and target == UN:
             # Another node wants to free an unlinked inode that was used here. The last node to release it tries again.
-            volume.world.spawn(self._reclaim(glock.number, 0), "gfs: reclaim")
+            self._reclaim(glock.number, 0)
 
     async def _leave_exclusive(self, glock: Glock, target: int) -> None:
         """Brings all changes under a glock to the device, and passes its blocks on. Raises OSError."""

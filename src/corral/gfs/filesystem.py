@@ -138,7 +138,7 @@ class GfsFilesystem:
         self.resuming = Resuming(volume, self.handles, self.glimpses, self.recovery, self.executables)
         volume.report_damage = self._give_verdict
         volume.graces.changed = self._grace_ended
-        volume.locks.demote = Demotion(volume, self.records, self.executables, self.references.reclaim_quietly).demote
+        volume.locks.demote = Demotion(volume, self.records, self.executables, self.references.reclaim_soon).demote
         volume.locks.withdraw = volume.withdraw
         self._lockspace: Final = lockspace
         self.ending_since: Instant = FOREVER  # the time of `destroy`
@@ -329,7 +329,7 @@ class GfsFilesystem:
                 await self._ended(self.verdict.task)
             await self.superblocks.stop()
             await self._finish_freeing()
-            if not volume.locks.table.gate_closed and volume.changes.level == OPEN:
+            if not volume.locks.table.gate_closed and volume.changes.level == OPEN and not volume.refuses():
                 await self._ended(volume.world.spawn(self._let_go(), "gfs: free what was open"))
                 await self._finish_freeing()  # A round may have cancelled that task.
             await volume.drain()
@@ -353,8 +353,13 @@ class GfsFilesystem:
     async def _finish_freeing(self) -> None:
         """Waits for the removed files, also across a short round. No other mount looks for them after an unmount."""
         volume, open_at = self.volume, self.volume.world.now()
-        while volume.freeing and not volume.refuses() and volume.world.now() < open_at + ROUND_SECONDS * SECOND:
-            await volume.wait_freed(SECOND)
+        while not volume.refuses() and volume.world.now() < open_at + ROUND_SECONDS * SECOND:
+            if volume.freeing:
+                await volume.wait_freed(SECOND)
+            elif volume.locks.table.gate_closed and self.references.lingering.files():
+                await volume.world.sleep_until(volume.world.now() + SECOND // 10)
+            else:
+                return
             open_at = open_at if volume.locks.table.gate_closed else volume.world.now()
 
     async def _let_go(self) -> None:

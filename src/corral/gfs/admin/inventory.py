@@ -20,7 +20,7 @@ from corral.gfs.admin.quotawalks import FIRST_COOKIE, Place
 from corral.gfs.cache.inode import Inode
 from corral.gfs.disk.dirents import Listed
 from corral.gfs.disk.format import BLOCK, BlockDamaged
-from corral.gfs.locking.glock import SH
+from corral.gfs.locking.glock import FAMILY, SH
 from corral.gfs.ops.glimpses import Glimpses
 from corral.gfs.space.families import Families
 
@@ -145,14 +145,17 @@ class Inventories:
 
     async def _saved_blocks(self, place: Place) -> int:
         volume, families = self._volume, self._families
-        saved = number = 0
+        saved = number = fetched = 0
         while number < volume.superblock.blocks:
             await volume.yielder.step()
             inode = await volume.hold_named(*place, SH)
             try:
                 if not inode.family:
                     break
+                was_cached = families.cached(inode) is not None
                 family = await families.hold(inode)
+                if not was_cached and family.counts.height:
+                    fetched = family.formal
                 try:
                     for _ in range(RUNS_A_HOLD):
                         first, references, length = await families.find(family, number)
@@ -163,4 +166,6 @@ class Inventories:
                     families.drop(family)
             finally:
                 volume.drop(inode, SH)
+        if fetched:  # Otherwise this mount would keep the counts of all clones of the cluster in memory.
+            volume.locks.give_up_idle(FAMILY, fetched)
         return saved

@@ -58,7 +58,7 @@ class InodeTable:
     def is_replaced(self, inode: Inode, formal: int) -> bool:
         """Returns whether the table has a newer object for this file, because another operation has read it."""
         current = self.by_number.get(inode.number)
-        return current is not None and current is not inode and current.formal == formal
+        return current is not None and current is not inode and formal in (0, current.formal)
 
     def known(self, ino: int) -> Inode:
         """The inode to which the kernel refers by a node id that it has received before, or has taken from a file

@@ -276,6 +276,10 @@ class ExtentMap:
             level = [child for node in level for child in node.children]
         return out
 
+    def count_nodes(self) -> int:
+        """Returns the number of nodes in memory. Eight that are known but not loaded count as one."""
+        return _eighths_below(self.root) // 8
+
     @property
     def last(self) -> Extent | None:
         """The last extent. None if there is none, and also if it is not loaded."""
@@ -297,6 +301,10 @@ class ExtentMap:
     def last_path(self) -> list[int]:
         """Blocks of the nodes that lead to the last extent."""
         return [node.number for node in self._path(END)[1:]]
+
+
+def _eighths_below(node: ExtentNode) -> int:
+    return sum(8 + _eighths_below(each) if each.is_loaded else 1 for each in node.children)
 
 
 def _plain(item: Extent) -> Extent:

@@ -1,5 +1,7 @@
-"""Lets the freeing of a removed file give way to other work. That freeing visits each extent, of which a
-snapshot can have millions.
+"""Paces the freeing of removed files. A snapshot can have millions of extents, and freeing visits each of them.
+
+The freeing rests while guests run on this mount. It is interrupted for a freeze, a restart, an unmount, and for another
+node that waits for the file, and continues later.
 
 GFS-175  The time for which a freeze or a planned restart waits does not grow with the extents of removed files.
 """

@@ -21,6 +21,7 @@ from typing import Any, Final, final
 
 from corral.base.coroutines import continued
 from corral.base.time import SECOND
+from corral.gfs.cache.closedtrees import ClosedTrees
 from corral.gfs.cache.damage import Damaged
 from corral.gfs.cache.inode import Inode
 from corral.gfs.disk import format as fmt
@@ -48,6 +49,7 @@ class References:
         self.allocation: Final = allocation
         self.freeing: Final = freeing
         self._pacing: Final = Pacing(allocation)
+        self._trees: Final = ClosedTrees(volume.inodes, volume.locks)
         self.lingering: Final = Lingering(volume)
         self._due: Final[deque[tuple[int, int]]] = deque()  # inodes to be freed, with their formal numbers
         self._kept: Final[dict[int, int]] = {}  # These inodes wait for the end of a grace, with their formal numbers.
@@ -59,6 +61,8 @@ class References:
         inode.opens -= 1
         if self._ends(inode):
             await self.reclaim(inode)
+        elif not inode.opens:
+            self._trees.closed(inode)
 
     def forget(self, ino: int, lookups: int) -> None:
         volume = self.volume
@@ -72,7 +76,7 @@ class References:
             return
         volume = self.volume
         if not inode.never_shared or volume.freeing:
-            self._reclaim_soon(inode)
+            self.reclaim_soon(inode.number, inode.formal)
             return
         reclaiming = self._reclaim_own(inode)  # It seldom waits, and a task would cost as much as the work.
         try:
@@ -116,12 +120,13 @@ class References:
         elif inode.never_shared or volume.locks.table.local:
             await self.reclaim(inode)
         else:
-            self._reclaim_soon(inode)
+            self.reclaim_soon(inode.number, inode.formal)
         if self._due:
             await volume.wait_freed(SECOND)  # a program removes files faster than they are freed
 
-    def _reclaim_soon(self, inode: Inode) -> None:
-        self._due.append((inode.number, inode.formal))
+    def reclaim_soon(self, number: int, formal: int) -> None:
+        """Calls `reclaim` in the background, in a task for which an unmount waits."""
+        self._due.append((number, formal))
         self.begin_reclaims()
 
     def begin_reclaims(self) -> None:
@@ -166,7 +171,7 @@ class References:
         try:
             await self._reclaim(inode)
         except Deferred:
-            self._reclaim_soon(inode)
+            self.reclaim_soon(inode.number, inode.formal)
         except Damaged:
             volume.counts["reclaim_failed"] = volume.counts.get("reclaim_failed", 0) + 1  # A repair frees the rest.
         finally:
@@ -240,7 +245,7 @@ class References:
                 locks.drop(glock, EX)
             locks.discard_idle(glock)
             if unused:
-                await self.reclaim_quietly(number, formal)
+                self.reclaim_soon(number, formal)
             elif formal not in self._watched:
                 self._watch(number, formal, min(2 * pause, PAUSE_MAX))
 

@@ -66,10 +66,15 @@ class Families:
             locks.pump()
             await granted
 
-    def known_references(self, inode: Inode, number: int) -> int:
-        """Returns the count of a block if it is in memory, and otherwise 0. It needs no hold, and is only a hint."""
+    def cached(self, inode: Inode) -> Family | None:
+        """Returns the family of a file if it is in memory. It is not held."""
         glock = self.volume.locks.table.glocks.get((FAMILY, inode.family_formal))
         family: Family | None = None if glock is None else glock.cached
+        return family
+
+    def known_references(self, inode: Inode, number: int) -> int:
+        """Returns the count of a block if it is in memory, and otherwise 0. It needs no hold, and is only a hint."""
+        family = self.cached(inode)
         if family is None or not family.counts.is_loaded(number, number + 1):
             return 0
         return family.counts.find(number)[1]

@@ -155,3 +155,22 @@ def test_another_node_gets_a_removed_file_soon_and_one_of_them_frees_it(monkeypa
     monkeypatch.setattr(freeing, "STEP_EXTENTS", 1)
     cluster = Cluster(world := World(Random(1), delay=True), Random(2))
     world.run(run())
+
+
+def test_an_unmount_during_a_round_frees_a_removed_file_that_is_open():
+    m = Mounted(8192)
+    m.write("image", b"A" * 4 * BLOCK)
+    m.open("image", O_RDWR)
+    m.run(m.fs.unlink(ROOT, b"image", ME))
+    m.fs.stop()
+    m.volume.world.call_at(m.volume.world.now() + 2 * SECOND, m.fs.finish)
+    m.unmount_clean()
+    assert m.volume.counts["reclaimed"] == 1
+
+
+def test_a_withdrawal_ends_an_unmount_that_waits_for_a_removed_clone(monkeypatch):
+    m, _ = removing(monkeypatch, ms=100_000)
+    world, began = m.volume.world, m.volume.world.now()
+    world.call_at(began + 2 * SECOND, lambda: m.volume.withdraw("a test"))
+    m.run(m.fs.destroy())
+    assert world.now() - began < 50 * SECOND

@@ -1,0 +1,53 @@
+"""Limits the memory for the extents of closed files. Each snapshot of a guest is such a file, with a tree of its own.
+
+GFS-176  Except for the file that was closed last, the idle closed files of a mount keep at most NODES_MAX extent nodes.
+"""
+
+from typing import Final, final
+
+from corral.gfs.cache.inode import Inode
+from corral.gfs.cache.inodetable import InodeTable
+from corral.gfs.locking.glock import FAMILY
+from corral.gfs.locking.glocks import Glocks
+
+NODES_MAX: Final = 4096  # These need up to 20 MB.
+
+
+@final
+class ClosedTrees:
+    """Gives up the glocks of the files that were closed longest ago. Their extents leave the memory with them."""
+
+    def __init__(self, inodes: InodeTable, locks: Glocks) -> None:
+        self._inodes: Final = inodes
+        self._locks: Final = locks
+        self._sizes: Final[dict[int, int]] = {}  # The nodes of each file at its last close, and the oldest comes first.
+        self._total = 0
+
+    def closed(self, inode: Inode) -> None:
+        """Notes the last close of a file."""
+        if inode.extents is None or not inode.extents.height or not inode.nlink:
+            return
+        self._total -= self._sizes.pop(inode.number, 0)
+        size = inode.extents.count_nodes()
+        families: set[int] = set()
+        for _ in range(len(self._sizes)):
+            if self._total + size <= NODES_MAX or self._locks.table.gate_closed:  # GFS-176
+                break
+            families.add(self._shed(next(iter(self._sizes))))
+        self._sizes[inode.number] = size
+        self._total += size
+        if families := families - {0, inode.family_formal}:  # The counts of a family are as large as one of its trees.
+            for family in sorted(families - {it.family_formal for it in self._inodes.by_number.values() if it.opens}):
+                self._locks.give_up_idle(FAMILY, family)
+
+    def _shed(self, number: int) -> int:
+        """Gives a file up unless it is in use, and then returns the formal number of its family, or 0."""
+        size, inode, family = self._sizes.pop(number), self._inodes.by_number.get(number), 0
+        if inode is not None and inode.loaded and not inode.opens:
+            if not inode.glock.is_idle:
+                self._sizes[number] = size
+                return 0
+            family = inode.family_formal
+            self._locks.give_up(inode.glock)
+        self._total -= size
+        return family
