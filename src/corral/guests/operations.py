@@ -269,9 +269,13 @@ class Operations:
         await self._require_new_services()
         await self._until(name, lambda guest: guest is None or guest.node, PEER_S)
         node, request = (await self._find(name))[1], Request("move", name, order=order)
-        while (reply := await self._ask(node, request)).progress:
-            self._tell(f"{name}: {reply.progress}")
-            request = Request("move", name)
+        try:
+            while (reply := await self._ask(node, request)).progress:
+                self._tell(f"{name}: {reply.progress}")
+                request = Request("move", name)
+        except asyncio.CancelledError:
+            self._tell(f"the move of {name} goes on without this command; `corral guest move --abort` ends it")
+            raise
         await self._until(name, lambda it: it is None or (it.node and it.version >= reply.version), ANSWER_S)
         return reply.lines
 

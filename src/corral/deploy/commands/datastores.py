@@ -182,7 +182,7 @@ class Datastores:
         hosts.refuse_users(ListUsers(datastore), IN_USE)
         confirm(
             f"Unmount the datastore {name} on all hosts? Its files stay on {datastore.device}, but guests with a disk "
-            "there cannot start"
+            "there cannot start."
         )
         hosts.perform("unmount it", Drop(datastore))
         hosts.first.perform("remove the storage from Proxmox VE", Withdraw(datastore, uuid), quiet=True)

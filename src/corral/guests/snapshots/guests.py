@@ -184,7 +184,7 @@ class GuestSnapshots:
                 try:
                     was_frozen = await in_thread(guest.end)()
                 except ClusterError as error:
-                    reason = f"{error}; `corral health` warns if it has not gone on"
+                    reason = f"{error}; the guest may stay frozen or paused meanwhile, which `corral health` reports"
                     self._chores.report(PAUSED, uuid, f"{STANDS}: {error}")
         return "frozen" if was_frozen else "crash", [f"the snapshot does not count as frozen: {reason}"] * bool(reason)
 

@@ -46,11 +46,14 @@ def text_of(rule: Rule) -> str:
     return ",".join(f"{period}={count}" for period, count in rule.items())
 
 
+def is_spared(guest: Guest, now: float) -> bool:
+    return bool(guest.restored_at) and abs(now - guest.restored_at) < SPARED_S
+
+
 def may_prune(guest: Guest, owed: int, now: float) -> bool:
     """Returns whether a schedule may delete snapshots, of which `owed` have expired. An operator who looks for a good
     snapshot stops the guest, and then restores and starts one after the other."""
-    is_restored = bool(guest.restored_at) and abs(now - guest.restored_at) < SPARED_S
-    return bool(guest.runners) and (not is_restored or owed >= SPARED_MAX)
+    return bool(guest.runners) and (not is_spared(guest, now) or owed >= SPARED_MAX)
 
 
 def expired(snapshots: Iterable[Manifest], rule: Rule, newest: Manifest) -> list[Manifest]:
