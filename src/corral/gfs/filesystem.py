@@ -94,6 +94,7 @@ from corral.gfs.space.totals import Totals
 from corral.gfs.volume import Volume
 
 ROUND_SECONDS: Final = 5  # An unmount that frees files waits so long at a closed gate.
+ROUNDS_MAX: Final = 3  # It gives up when so many rounds have interrupted it.
 
 
 @final
@@ -329,9 +330,13 @@ class GfsFilesystem:
                 await self._ended(self.verdict.task)
             await self.superblocks.stop()
             await self._finish_freeing()
-            if not volume.locks.table.gate_closed and volume.changes.level == OPEN and not volume.refuses():
+            for _ in range(ROUNDS_MAX):
+                if volume.locks.table.gate_closed or volume.changes.level != OPEN or volume.refuses():
+                    break
                 await self._ended(volume.world.spawn(self._let_go(), "gfs: free what was open"))
                 await self._finish_freeing()  # A round may have cancelled that task.
+                if not self.references.lingering.files():
+                    break
             await volume.drain()
             self.commits.stop()  # operations under way may have begun a transaction
             if not self.freezing.is_frozen:

@@ -168,6 +168,19 @@ def test_an_unmount_during_a_round_frees_a_removed_file_that_is_open():
     assert m.volume.counts["reclaimed"] == 1
 
 
+def test_an_unmount_repeats_the_freeing_that_a_round_has_cancelled(monkeypatch):
+    async def cancelled():
+        monkeypatch.undo()
+
+    m = Mounted(8192)
+    m.write("image", b"A" * 4 * BLOCK)
+    m.open("image", O_RDWR)
+    m.run(m.fs.unlink(ROOT, b"image", ME))
+    monkeypatch.setattr(m.fs, "_let_go", cancelled)
+    m.unmount_clean()
+    assert m.volume.counts["reclaimed"] == 1
+
+
 def test_a_withdrawal_ends_an_unmount_that_waits_for_a_removed_clone(monkeypatch):
     m, _ = removing(monkeypatch, ms=100_000)
     world, began = m.volume.world, m.volume.world.now()
