@@ -274,7 +274,7 @@ class Operations:
                 self._tell(f"{name}: {reply.progress}")
                 request = Request("move", name)
         except asyncio.CancelledError:
-            self._tell(f"the move of {name} goes on without this command; `corral guest move --abort` ends it")
+            self._tell(f"if the move of {name} has begun, it goes on; `corral guest move --abort {name}` ends it")
             raise
         await self._until(name, lambda it: it is None or (it.node and it.version >= reply.version), ANSWER_S)
         return reply.lines

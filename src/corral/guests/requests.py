@@ -282,7 +282,7 @@ class Requests:
         limit = f", at {guest.schedule.bandwidth >> 10:,} KiB/s at most" * bool(guest.schedule.bandwidth)
         first = f"the guest {guest.name} gets a snapshot every {every} s while it runs, and keeps {rule}"
         if retention.is_spared(guest, self._service.machine.time_of_day()):
-            first += f"; for a day after its restore, it keeps up to {retention.SPARED_MAX} more"
+            first += f"; for a day after its restore, none is deleted until {retention.SPARED_MAX} have expired"
         return Reply([first, *(f"each snapshot is sent to {each}{limit}" for each in guest.schedule.send), *ended])
 
     async def _sent(self, request: Request) -> Reply:

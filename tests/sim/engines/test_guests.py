@@ -128,7 +128,7 @@ def test_a_schedule_spares_a_limited_number_of_snapshots_after_a_restore(monkeyp
         await host.request("start", "g")
         await asyncio.sleep(450)
         assert before < set(world.snapshots)
-        assert "up to 5 more" in str(await host.request("schedule", "g"))
+        assert "until 5 have expired" in str(await host.request("schedule", "g"))
         await asyncio.sleep(800)
         assert not before & set(world.snapshots)
 

@@ -226,6 +226,15 @@ def test_a_second_sender_and_a_silent_one_are_refused(site, monkeypatch):
         connection.greet() or connection.expect(State)
 
 
+def test_a_deleted_snapshot_takes_the_place_of_no_other(site):
+    site.subject.lock(["data"])
+    kept, deleted = site.snapshot({"a": b""}), site.snapshot({"a": b""})
+    site.subject.delete(deleted.id)
+    site.subject.prune({"last": 1}, deleted)
+    assert [*site.subject.manifests()] == [kept.id]
+    site.subject.unlock()
+
+
 def test_a_base_is_held_but_not_for_ever(site, monkeypatch):
     def left():
         site.subject.prune({"last": 1}, site.snapshot({"a": b""}))

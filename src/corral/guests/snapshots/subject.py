@@ -297,8 +297,10 @@ class Subject:
 
     def prune(self, rule: retention.Rule, newest: Manifest) -> list[Manifest]:
         """Deletes and returns the snapshots that the rule does not keep, and that no target needs."""
-        held = self.held()
-        expired = [each for each in retention.expired(self.listing().snapshots, rule, newest) if each.id not in held]
+        held, snapshots = self.held(), self.listing().snapshots
+        if all(each.id != newest.id for each in snapshots):
+            return []  # It was deleted before the caller got the lock, so it takes the place of no other snapshot.
+        expired = [each for each in retention.expired(snapshots, rule, newest) if each.id not in held]
         self._delete([each.id for each in expired])
         return expired
 
