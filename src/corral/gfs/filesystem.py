@@ -319,17 +319,18 @@ class GfsFilesystem:
         volume.grants.close()
         if volume.withdrawn is None:
             await volume.grants.withdraw_all()
-        await self.freezing.stop()
-        self.commits.stop()
         if volume.withdrawn is None:
             await self._write_all(volume.journal.commit)  # first, because the other steps may wait for locks
+            await self._finish_freeing()  # A freeze can still interrupt this wait (GFS-175).
+        await self.freezing.stop()
+        self.commits.stop()
         await self.discards.stop()
         if volume.withdrawn is None:
             await self._stop_tidying()
             if self.verdict.task is not None and not self.verdict.task.done():
                 await self._ended(self.verdict.task)
             await self.superblocks.stop()
-            await self._finish_freeing()
+            await self._finish_freeing()  # The tidying may have found more files.
             for _ in range(ROUNDS_MAX):
                 if volume.locks.table.gate_closed or volume.changes.level != OPEN or volume.refuses():
                     break
@@ -338,10 +339,11 @@ class GfsFilesystem:
                 if not self.references.lingering.files():
                     break
             await volume.drain()
+        volume.locks.stop()  # Otherwise a task that still waits for a lock could change blocks of a closing journal.
+        if volume.withdrawn is None:
             self.commits.stop()  # operations under way may have begun a transaction
             if not self.freezing.is_frozen:
                 await self._write_all(volume.journal.close)
-        volume.locks.stop()
         if self._lockspace is not None:
             await self._lockspace.close()
 

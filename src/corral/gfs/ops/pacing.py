@@ -1,7 +1,7 @@
 """Paces the freeing of removed files. A snapshot can have millions of extents, and freeing visits each of them.
 
-The freeing rests while guests run on this mount. It is interrupted for a freeze, a restart, an unmount, and for another
-node that waits for the file, and continues later.
+The freeing rests while guests run on this mount. It is interrupted for a freeze, a restart, and for another node that
+waits for the file, and continues later. An unmount waits for it, unless the cluster has no quorum.
 
 GFS-175  The time for which a freeze or a planned restart waits does not grow with the extents of removed files.
 """
@@ -53,7 +53,8 @@ class Pacing:
             turn = self._next_turn = max(self._next_turn, world.now()) + min(SLOWER * worked_ns, REST_MAX)
             while world.now() < turn and self._has_time(inode):
                 await world.sleep_until(min(turn, world.now() + LOOK))
-        is_awaited = inode.glock.demote != EX and world.now() >= since + SHARE  # That node cannot restart meanwhile.
+        # Another node cannot freeze or restart while it waits for the glock of this file.
+        is_awaited = inode.glock.demote != EX and world.now() >= since + SHARE
         if self._volume.changes.level != OPEN or self._volume.refuses() or is_awaited:  # GFS-175
             raise Deferred
 

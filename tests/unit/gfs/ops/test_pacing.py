@@ -6,6 +6,7 @@ import pytest
 
 from corral.api.gfs import FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, O_DIRECT, O_RDWR, ROOT
 from corral.base.time import MILLISECOND, SECOND
+from corral.gfs.journal.journal import Journal
 from corral.gfs.locking.glock import EX, SH
 from corral.gfs.ops import freeing, pacing
 from corral.gfs.ops.sharing import Sharing
@@ -98,6 +99,43 @@ def test_an_unmount_without_quorum_ends_the_freeing_before_it_closes_the_journal
     wait(m, 60_000)
     assert m.volume.counts["reclaimed"] == 1
     m.unmount_clean()
+
+
+def test_a_quorum_that_returns_while_the_journal_closes_resumes_no_freeing(monkeypatch):
+    async def checkpoint(journal, checkpoint=Journal.checkpoint):
+        if m.volume.refuses():
+            m.fs.finish()
+            locks.drop(glock, EX)
+            await m.volume.world.sleep_until(m.volume.world.now() + 5 * MILLISECOND)
+        await checkpoint(journal)
+
+    async def after_a_lock(*arguments, release=Sharing._release_last):
+        await locks.hold(glock, EX)
+        locks.drop(glock, EX)
+        return await release(*arguments)
+
+    m, clone = removing(monkeypatch)
+    locks, glock = m.volume.locks, m.volume.size_glock
+    m.run(locks.hold(glock, EX))
+    monkeypatch.setattr(Sharing, "_release_last", after_a_lock)
+    monkeypatch.setattr(Journal, "checkpoint", checkpoint)
+    monkeypatch.setattr(freeing, "TURN_STEPS", 32)
+    m.fs.stop()
+    wait(m, 100)
+    left = clone.blocks
+    m.run(m.fs.destroy())
+    assert clone.blocks == left > EXTENTS
+
+
+def test_a_freeze_interrupts_an_unmount_that_waits_for_a_removed_clone(monkeypatch):
+    m, clone = removing(monkeypatch, ms=200)
+    unmount = m.volume.world.spawn(m.fs.destroy(), "unmount")
+    wait(m, 1000)
+    assert not m.fs.freezing.is_over, "GFS-175"
+    m.run(m.fs.freezing.drain())
+    wait(m, 1000)
+    assert unmount.done()
+    assert clone.blocks > EXTENTS
 
 
 def test_an_unmount_frees_a_removed_clone_although_another_node_comes_or_goes(monkeypatch):
