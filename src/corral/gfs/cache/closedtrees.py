@@ -5,6 +5,7 @@ GFS-176  Except for the file that was closed last, the idle closed files of a mo
 
 from typing import Final, final
 
+from corral.gfs.cache.grants import Grants
 from corral.gfs.cache.inode import Inode
 from corral.gfs.cache.inodetable import InodeTable
 from corral.gfs.locking.glock import FAMILY
@@ -17,8 +18,9 @@ NODES_MAX: Final = 4096  # These need up to 20 MB.
 class ClosedTrees:
     """Gives up the glocks of the files that were closed longest ago. Their extents leave the memory with them."""
 
-    def __init__(self, inodes: InodeTable, locks: Glocks) -> None:
+    def __init__(self, inodes: InodeTable, grants: Grants, locks: Glocks) -> None:
         self._inodes: Final = inodes
+        self._grants: Final = grants
         self._locks: Final = locks
         self._sizes: Final[dict[int, int]] = {}  # The nodes of each file at its last close, and the oldest comes first.
         self._total = 0
@@ -28,7 +30,7 @@ class ClosedTrees:
         if inode.extents is None or not inode.extents.height or not inode.nlink:
             return
         self._total -= self._sizes.pop(inode.number, 0)
-        size = inode.extents.count_nodes()
+        size = max(1, inode.extents.count_nodes())
         families: set[int] = set()
         for _ in range(len(self._sizes)):
             if self._total + size <= NODES_MAX or self._locks.table.gate_closed:  # GFS-176
@@ -37,7 +39,8 @@ class ClosedTrees:
         self._sizes[inode.number] = size
         self._total += size
         if families := families - {0, inode.family_formal}:  # The counts of a family are as large as one of its trees.
-            for family in sorted(families - {it.family_formal for it in self._inodes.by_number.values() if it.opens}):
+            images = (self._inodes.by_number.get(number) for number in self._grants.by_file)  # Guests use these.
+            for family in sorted(families - {each.family_formal for each in images if each is not None}):
                 self._locks.give_up_idle(FAMILY, family)
 
     def _shed(self, number: int) -> int:

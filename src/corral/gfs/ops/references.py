@@ -49,7 +49,7 @@ class References:
         self.allocation: Final = allocation
         self.freeing: Final = freeing
         self._pacing: Final = Pacing(allocation)
-        self._trees: Final = ClosedTrees(volume.inodes, volume.locks)
+        self._trees: Final = ClosedTrees(volume.inodes, volume.grants, volume.locks)
         self.lingering: Final = Lingering(volume)
         self._due: Final[deque[tuple[int, int]]] = deque()  # inodes to be freed, with their formal numbers
         self._kept: Final[dict[int, int]] = {}  # These inodes wait for the end of a grace, with their formal numbers.

@@ -2,7 +2,7 @@
 
 import pytest
 
-from corral.api.gfs import FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, O_RDWR
+from corral.api.gfs import FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, O_DIRECT, O_RDWR
 from corral.base.time import SECOND
 from corral.gfs.cache import closedtrees
 from corral.gfs.locking.glock import FAMILY
@@ -42,9 +42,11 @@ def test_many_snapshots_keep_few_extents_in_memory(monkeypatch):
         m.write(guest, guest.encode() * 2 * EXTENTS * BLOCK)
         for block in range(1, 2 * EXTENTS, 2):
             fallocate(m, guest, block, 1, FALLOC_PUNCH_HOLE | FALLOC_KEEP_SIZE)
-    m.open("a", O_RDWR)
+    running = m.open("a", O_RDWR | O_DIRECT)[1]
     for name in (snapshots := [guest + hour for guest in guests for hour in "123"]):
         clone_whole(m, name[0], name)
+        for _ in range(2):  # The first write copies the block, and the second takes the direct path.
+            m.put(running, 0, b"a" * BLOCK)
     m.run(m.volume.world.sleep_until(m.volume.world.now() + SECOND))
     trees = [(it.opens, len(it.extents.nodes())) for it in m.volume.inodes.by_number.values() if it.extents]
     assert sum(nodes for opens, nodes in trees if not opens) <= 5, "GFS-176"
