@@ -5,6 +5,7 @@ from contextlib import suppress
 from itertools import combinations
 
 import pytest
+from msgspec.structs import replace
 
 from corral import ClusterError
 from corral.guests.records import Schedule
@@ -110,6 +111,27 @@ def test_a_stopped_guest_with_other_disks_gets_another_snapshot(change):
         assert before.captured_at
         assert world.records["g"].definition.disks != before.definition.disks
         assert world.records["g"].captured_at != before.captured_at, "REPL-4"
+
+    snapshots.tell(story, 1)
+
+
+def test_a_record_that_changes_during_the_pruning_costs_no_snapshot(monkeypatch):
+    def lock(subject, *arguments, lock=snapshots.Subject.lock):
+        if not arguments:
+            record = subject.world.records["g"]
+            subject.world.records["g"] = replace(record, recorded_at=record.recorded_at + 1)
+        lock(subject, *arguments)
+
+    async def story(world):
+        await world.add_guest("g", 1)
+        await world.hosts[1].request("schedule", "g", force=True, schedule=Schedule(200, {"last": 9}))
+        await asyncio.sleep(700)
+        await world.hosts[1].request("schedule", "g", force=True, schedule=Schedule(200, {"last": 1}))
+        before = set(world.snapshots)
+        monkeypatch.setattr(snapshots.Subject, "lock", lock)
+        await asyncio.sleep(250)
+        assert len(before) > 2
+        assert (before & set(world.snapshots), len(world.snapshots)) == (set(), 2)
 
     snapshots.tell(story, 1)
 

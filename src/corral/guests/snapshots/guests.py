@@ -360,9 +360,9 @@ class GuestSnapshots:
                     # The next snapshot may not delete these: it can lack the space, or find the guest off again.
                     if prunes and owed and (not made or made[-1].consistency == "off" or owed >= retention.SPARED_MAX):
                         await work.in_thread(work.subject.lock)()
-                        if await self._service.record(uuid) != guest:
-                            return  # An operator may have stopped it, or changed the rule. The next attempt decides.
-                        await work.in_thread(work.subject.prune)(schedule.keep, automatic[-1])
+                        latest = await self._service.record(uuid)  # An operator may have acted meanwhile.
+                        if prunes := latest.schedule == schedule and retention.may_prune(latest, owed, now):
+                            await work.in_thread(work.subject.prune)(schedule.keep, automatic[-1])
                 if not made:
                     await self.create(guest, "", schedule.keep if prunes else retention.ALL)
                 wait = min(schedule.every, began + schedule.every - machine.time_of_day())

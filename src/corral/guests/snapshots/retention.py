@@ -58,8 +58,8 @@ def may_prune(guest: Guest, owed: int, now: float) -> bool:
 
 def expired(snapshots: Iterable[Manifest], rule: Rule, newest: Manifest) -> list[Manifest]:
     """Returns the automatic snapshots that no part of the rule keeps. A part keeps the last snapshot of each of the
-    latest periods that have one, so a time without snapshots deletes nothing. `newest` has just been made. If the clock
-    was ahead earlier, the snapshots with later times stay, and use up no period."""
+    latest periods that have one, so a time without snapshots deletes nothing. The rule counts back from `newest`.
+    Snapshots with later times come from a clock that was ahead; they stay, and use up no period."""
     earlier = (each for each in snapshots if each.is_automatic and each.time <= newest.time and each.id != newest.id)
     candidates = [newest, *sorted(earlier, key=lambda each: each.time, reverse=True)]
     kept = {newest.id}
