@@ -18,7 +18,7 @@ from corral.base.causes import ClosedPort
 from corral.base.errors import ClusterError
 from corral.base.ids import MemberId, NodeId
 from corral.base.words import count
-from corral.ipc.condition import KeptStatus, MountCondition, NodeCondition, PermanentStatus
+from corral.ipc.condition import CopiedStatuses, KeptStatus, MountCondition, NodeCondition, PermanentStatus
 from corral.ipc.disks import MountDisk
 from corral.ipc.votes import VoteState, VotingRules
 
@@ -410,7 +410,7 @@ NEXT_MOUNTS: Final = Question[int]("mounts.next", int)
 SET_STATUS: Final = Question[None]("status.set", None)
 STATUSES: Final = Question[list[KeptStatus]]("status.get", list[KeptStatus])
 PERMANENT_STATUSES: Final = Question[list[PermanentStatus]]("status.list", list[PermanentStatus])
-COPY_STATUSES: Final = Question[str]("status.copy", str)
+COPY_STATUSES: Final = Question[CopiedStatuses]("status.copy", CopiedStatuses)
 UNIT: Final = Question[DiskOfNode]("unit", DiskOfNode)
 SERVICE_GROUPS: Final = Question[list[ServiceGroupState]]("groups", list[ServiceGroupState])
 PARTICIPANTS: Final = Question[list[ParticipantState]]("participants", list[ParticipantState])

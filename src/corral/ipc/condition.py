@@ -356,6 +356,14 @@ class PermanentStatus(msgspec.Struct, frozen=True):
         return self.order, self.data is not None, self.data or b""
 
 
+class CopiedStatuses(msgspec.Struct, frozen=True):
+    """The answer of a node that was sent permanent statuses. `digest` describes all that it has now. `higher` is the
+    highest order of the copies that it has kept in place of sent ones, or 0."""
+
+    digest: str
+    higher: int
+
+
 def newest_data(copies: Iterable[PermanentStatus]) -> dict[str, bytes]:
     """Returns the data of the statuses that are not removed, keyed by their names."""
     newest = {each.name: each.data for each in sorted(copies, key=PermanentStatus.rank)}
@@ -400,5 +408,6 @@ class NodeCondition(msgspec.Struct, frozen=True, kw_only=True):
     statuses: tuple[KeptStatus, ...] = ()
     permanent_digest: str = ""  # Nodes with equal permanent statuses have the same digest. It is empty without any.
     permanent_error: str = ""  # This says why the node could not read or store them.
+    permanent_is_full: bool = False  # A new permanent status may be refused.
     datastores: tuple[KnownDatastore, ...] | None = None  # Versions before 0.4.0 do not report them.
     proxmox: ProxmoxStorages | None = None  # This is None on a host without Proxmox VE.

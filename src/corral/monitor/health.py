@@ -26,7 +26,7 @@ from corral.ipc.condition import (
     MountState,
     NodeCondition,
 )
-from corral.monitor import findings
+from corral.monitor import delays, findings
 from corral.monitor.damage import Damage
 from corral.monitor.datastorechecks import check_datastores
 from corral.monitor.datastores import configured_datastores
@@ -438,7 +438,7 @@ def _spare(snapshot: Snapshot) -> Failed:
 def _services(snapshot: Snapshot, thresholds: Thresholds) -> Failed:
     """All members wait for the same recovery, so it is reported once, for the node that knows the most exact cause."""
     waiting = {
-        node: findings.ServicesWait(_condition(state).stopped_seconds, view.waits_for, view.cause)
+        node: delays.ServicesWait(_condition(state).stopped_seconds, view.waits_for, view.cause)
         for node, state in snapshot.known.items()
         if (view := state.membership).quorate and view.waits_for and node in snapshot.membership.members
     }
@@ -457,7 +457,7 @@ def _services(snapshot: Snapshot, thresholds: Thresholds) -> Failed:
 def _program_services(snapshot: Snapshot, thresholds: Thresholds) -> Failed:
     """Yields one check for each service that waits."""
     waits = [(node, wait) for node, state in snapshot.known.items() for wait in state.service_waits]
-    for node, delay in findings.service_delays(waits, thresholds.wait_seconds):
+    for node, delay in delays.service_delays(waits, thresholds.wait_seconds):
         yield CheckCode.LONG_WAIT, node, delay
 
 
@@ -465,7 +465,7 @@ def _deadlocks(snapshot: Snapshot) -> Failed:
     """Each node of a cycle reports it. The check has the first of these nodes."""
     first = {each.text: node for node, state in reversed(snapshot.known.items()) for each in state.deadlocks}
     for text, node in sorted(first.items()):
-        yield CheckCode.DEADLOCK, node, findings.DeadlockFound(text)
+        yield CheckCode.DEADLOCK, node, delays.DeadlockFound(text)
 
 
 # --- one node --------------------------------------------------------------------------------------------------------
@@ -538,9 +538,9 @@ def _waits(node: NodeId, state: NodeState, thresholds: Thresholds) -> Failed:
     more exact report."""
     condition = _condition(state)
     waits = [
-        *(findings.LongWait("disk", each.filesystem, each.waited_ns / SECOND) for each in state.disk_waits),
+        *(delays.LongWait("disk", each.filesystem, each.waited_ns / SECOND) for each in state.disk_waits),
         *(
-            findings.LongWait("lock", each.group.removeprefix(LOCKSPACE_PREFIX), each.wait.waited_ns / SECOND)
+            delays.LongWait("lock", each.group.removeprefix(LOCKSPACE_PREFIX), each.wait.waited_ns / SECOND)
             for each in state.lock_waits
         ),
         *(_wait_of(mount, condition.now) for mount in condition.mounts if not (mount.freeze or mount.waiting)),
@@ -550,10 +550,10 @@ def _waits(node: NodeId, state: NodeState, thresholds: Thresholds) -> Failed:
         yield CheckCode.LONG_WAIT, node, long[name]
 
 
-def _wait_of(mount: MountCondition, now: int) -> findings.LongWait:
+def _wait_of(mount: MountCondition, now: int) -> delays.LongWait:
     if mount.state is MountState.STARTING:
-        return findings.LongWait("mount", mount.mountpoint, now - mount.since)
-    return findings.LongWait("operation", mount.filesystem, mount.waited_seconds)
+        return delays.LongWait("mount", mount.mountpoint, now - mount.since)
+    return delays.LongWait("operation", mount.filesystem, mount.waited_seconds)
 
 
 def _not_checked(node: NodeId, state: NodeState) -> Failed:
@@ -565,6 +565,8 @@ def _not_checked(node: NodeId, state: NodeState) -> Failed:
         yield CheckCode.NOT_CHECKED, node, findings.Unchecked("mounts", condition.mounts_error)
     if condition.permanent_error:
         yield CheckCode.NOT_CHECKED, node, findings.Unchecked("permanent", condition.permanent_error)
+    if condition.permanent_is_full:
+        yield CheckCode.NOT_CHECKED, node, findings.Unchecked("room")
     for status in condition.statuses:
         if not status.is_fresh and status.name != GUESTS:  # The guests have a check of their own.
             yield CheckCode.NOT_CHECKED, node, findings.Unchecked("status", status.name)

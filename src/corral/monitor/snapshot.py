@@ -125,7 +125,7 @@ async def take_snapshot(
 
 
 async def _with_permanent(corrald: Askable, snapshot: Snapshot, limit_s: float) -> Snapshot:
-    """Adds the permanent statuses. Nodes that have just joined may have other ones, so it asks one for each digest."""
+    """Adds the permanent statuses. Nodes with equal digests have equal statuses, so one node of each is asked."""
     digests = {node: it.condition.permanent_digest if it.condition else "" for node, it in snapshot.known.items()}
     own, nodes = digests[snapshot.asked], dict(snapshot.nodes)
     copies = await answers.PERMANENT_STATUSES.ask(corrald) if own else []

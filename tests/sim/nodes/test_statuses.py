@@ -11,6 +11,7 @@ from corral.base.errors import ClusterError
 from corral.base.time import SECOND
 from corral.ipc.answers import PERMANENT_STATUSES
 from corral.ipc.condition import newest_data
+from corral.monitor.health import verdict_of
 from corral.monitor.snapshot import take_snapshot
 from corral.node.answers.permanent import STORE, PermanentStatuses
 from tests.simulator import harness
@@ -63,6 +64,9 @@ class Keeping(Cluster):
         await self.passes(1)
         return task.result()
 
+    async def health(self, number):
+        return " ".join(each.cause for each in verdict_of(await self.snapshot(number)).checks)
+
     async def check(self):
         for number in self.numbers:
             if not self.host(number).powered:
@@ -109,6 +113,7 @@ def test_a_new_node_gets_a_full_table_and_a_removal_makes_room():
         assert not cluster.host(1).state("corrald").has_store(STORE)
         assert not await cluster.set(1, **{f"s{n}": data for n in range(PERMANENT_TOGETHER_MAX // len(data) - 1)})
         assert "remove some" in str(await cluster.set(2, more=data))
+        assert "almost no room" in await cluster.health(3)
         assert "cannot be set" in str(await cluster.set(2, s0=data + b"x"))
         assert not await cluster.set(2, s0=None, more=data)
         cluster.host(3).power_cut()
@@ -144,6 +149,39 @@ def test_health_on_a_node_that_has_just_returned_has_the_newest_statuses():
         snapshot = await cluster.snapshot(3)
         assert snapshot.here.condition.permanent_digest != snapshot.nodes[1].condition.permanent_digest
         assert snapshot.permanent == {"a": b"new"}
+
+    play(body)
+
+
+def test_a_node_that_has_just_returned_replaces_a_status_from_a_clock_that_was_ahead():
+    async def body(cluster):
+        cluster.host(3).power_cut()
+        cluster.host(1).jump_wall_clock(86400 * SECOND)
+        await cluster.set(1, a=b"old")
+        await cluster.passes(30)
+        cluster.host(3).boot()
+        await cluster.passes(3)
+        assert not await cluster.set(3, a=b"new")
+
+    play(body)
+
+
+@pytest.mark.parametrize("records", [[], [b"\xc1"]])
+@pytest.mark.parametrize("damaged", [(1,), (1, 2, 3)])
+def test_health_reports_a_damaged_store_until_the_statuses_are_back_or_corrald_restarts(records, damaged):
+    async def body(cluster):
+        await cluster.set(1, a=b"kept")
+        for number in damaged:
+            cluster.host(number).power_cut()
+            cluster.host(number).state("corrald").put(STORE, records)
+        if is_lost := len(damaged) == 3:
+            cluster.model = {}
+        await cluster.check()
+        await cluster.set(1, b=b"new")
+        assert ("was damaged" in await cluster.health(2)) == is_lost
+        cluster.host(1).power_cut()
+        await cluster.check()
+        assert "was damaged" not in await cluster.health(2)
 
     play(body)
 

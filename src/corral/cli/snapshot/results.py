@@ -43,10 +43,10 @@ async def _record_for_directory(socket: str, directory: Subject, replica: Replic
         copies = [results_in({name: each.data}) for each in (await statuses(corrald, name)).values()]
         if new := updated([each[name].replica for each in copies if each], replica):
             results = await _results(corrald)
-            for old in surplus(results):
-                await set_status(corrald, old, None, None)
             result = Result(sendable(str(directory.original())), fitted(results, new))
             await set_status(corrald, name, msgspec.json.encode(result), None)
+            for old in set(surplus(results)) - {name}:
+                await set_status(corrald, old, None, None)
 
 
 async def _record_for_guest(socket: str, guest: Subject, replica: Replica) -> None:

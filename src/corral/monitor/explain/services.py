@@ -6,10 +6,10 @@ from typing import Final
 from corral.api.service import SERVICE_PREFIX
 from corral.base.ids import NodeId
 from corral.ipc.answers import ServiceWait
+from corral.monitor.delays import service_delays
 from corral.monitor.explain.choice import Target
 from corral.monitor.explain.facts import WaitFacts
 from corral.monitor.explain.mounts import Entry
-from corral.monitor.findings import service_delays
 
 SECONDS_MIN: Final = 0.1
 

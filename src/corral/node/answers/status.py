@@ -194,7 +194,8 @@ class Answers:
             condition,
             config_file=file,
             permanent_digest=node.permanent.digest,
-            permanent_error=node.permanent.error,
+            permanent_error=node.permanent.error or node.permanent.loss,
+            permanent_is_full=node.permanent.is_full,
             fence_problems=tuple(node.fencing.watch.agent_problems),
             stopped_seconds=node.recovery_times.longest(node.world.now()) / 1e9,
         )
