@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import suppress
+from functools import partial
 from itertools import combinations
 
 import pytest
@@ -132,6 +133,28 @@ def test_a_record_that_changes_during_the_pruning_costs_no_snapshot(monkeypatch)
         await asyncio.sleep(250)
         assert len(before) > 2
         assert (before & set(world.snapshots), len(world.snapshots)) == (set(), 2)
+
+    snapshots.tell(story, 1)
+
+
+def test_a_guest_with_a_silent_agent_still_gets_snapshots(monkeypatch):
+    def thread_of(host, thread_of=snapshots._thread_of):
+        async def thaw(guest):
+            await thread_of(host)(guest.end)()
+            host.world.notes.add((host, host.boots))
+            await asyncio.sleep(30)
+            raise ClusterError("the agent is not responding")
+
+        return lambda call: partial(thaw, call.__self__) if call.__name__ == "end" else thread_of(host)(call)
+
+    async def story(world):
+        await world.add_guest("g", 1)
+        with monkeypatch.context() as patch:
+            patch.setattr(snapshots, "_thread_of", thread_of)
+            for name in "abc":
+                await world.hosts[1].request("take", "g", snapshot=name)
+                await asyncio.sleep(10)
+        assert [*world.snapshots] == [*"abc"]
 
     snapshots.tell(story, 1)
 

@@ -292,6 +292,31 @@ def test_the_next_service_continues_a_guest_after_any_step(domain, steps):
     assert (domain.status[0], domain.is_frozen, pause.unfinished()) == (1, False, set())
 
 
+@pytest.mark.parametrize("is_running_again", [False, True])
+@pytest.mark.parametrize("during_the_thaw", [False, True])
+def test_the_notes_end_with_the_run_of_their_guest(domain, is_running_again, during_the_thaw):
+    def shut_down():
+        domain.ID, domain.status = (lambda: 7, [1, 1]) if is_running_again else (lambda: -1, [5, 1])
+        domain.fsThaw, domain.hangs = thaw, True  # The agent of a new run does not answer yet.
+
+    guest, thaw = Pause(domain, UUID), domain.fsThaw
+    guest.freeze()
+    guest.begin()
+    domain.fsThaw = lambda: shut_down() or thaw()
+    during_the_thaw or shut_down()
+    assert not guest.end()
+    assert not pause.unfinished()
+
+
+def test_a_guest_that_starts_again_before_its_pause_is_continued(domain):
+    guest = Pause(domain, UUID)
+    guest.freeze()
+    domain.ID, domain.is_frozen = lambda: 7, False
+    guest.begin()
+    assert not guest.end()
+    assert (domain.status[0], pause.unfinished()) == (1, set())
+
+
 def run_pause(domain, meanwhile=lambda: None):
     guest = Pause(domain, UUID)
     reason = guest.freeze()

@@ -5,7 +5,7 @@ SNAP-5  All disks in the snapshot of a guest have one moment. The guest goes on 
 
 import asyncio
 import zlib
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import partial
 from typing import Final, final
@@ -160,6 +160,7 @@ class GuestSnapshots:
     ) -> tuple[Consistency, list[str]]:
         """Takes the files in one pause. Returns the consistency, and a sentence if the guest could not be frozen."""
         service, uuid = self._service, definition.uuid
+        await _wait_while(lambda: uuid in self._pausing, 2 * pause.AGENT_S)  # A thaw waits for a silent agent.
         if (
             uuid in service.recorder.migrating | service.recorder.busy | service.moving | self._pausing
             or self._is_closed
@@ -372,6 +373,11 @@ class GuestSnapshots:
     async def close(self) -> None:
         """Returns when no guest is paused for a snapshot any more, or after CLOSE_S. No further pause begins."""
         self._is_closed = True
-        for _ in range(10 * CLOSE_S):
-            if self._pausing:
-                await asyncio.sleep(0.1)
+        await _wait_while(lambda: bool(self._pausing), CLOSE_S)
+
+
+async def _wait_while(condition: Callable[[], bool], seconds: int) -> None:
+    for _ in range(10 * seconds):
+        if not condition():
+            return
+        await asyncio.sleep(0.1)

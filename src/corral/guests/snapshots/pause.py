@@ -2,7 +2,7 @@
 ClusterError.
 
 A note on the local disk comes before each of the two. So a service that has been killed meanwhile undoes them at its
-next start.
+next start. A note has libvirt's id of the guest, which changes with each start.
 """
 
 from collections.abc import Iterator
@@ -61,12 +61,12 @@ class Pause:
         with self._hypervisor.domain(self._uuid) as domain:
             if self._is_migrating(domain):
                 raise ClusterError("it is migrating; try again when it has arrived")
-            if self._thaw.exists():
+            if self._is_unfinished() and self._thaw.exists():
                 return "its agent has not answered since an earlier snapshot"
             if not self._is_running(domain) or not definitions.has_agent(domain.XMLDesc()):
                 return ""
             with self._asking_agent(domain):
-                self._thaw.touch()
+                self._thaw.write_text(str(domain.ID()))
                 try:
                     self._is_frozen = domain.fsFreeze() > 0
                 except libvirt.libvirtError as error:
@@ -79,7 +79,7 @@ class Pause:
         """Pauses the guest, unless it is paused already, and returns its running definition."""
         with self._hypervisor.domain(self._uuid) as domain:
             if self._is_running(domain):
-                self._resume.touch()
+                self._resume.write_text(str(domain.ID()))
                 domain.suspend()
             self._before = self._progress(domain)
             return definitions.parse(domain.XMLDesc())
@@ -101,12 +101,28 @@ class Pause:
                     domain.resume()
             self._resume.unlink()
 
+    def _is_unfinished(self) -> bool:
+        """Returns whether the guest has a note. It first removes the notes of a run that has ended."""
+        if notes := [note for note in (self._resume, self._thaw) if note.exists()]:
+            with suppress(ClusterError), self._hypervisor.domain(self._uuid) as domain:
+                for note in notes:
+                    if note.read_text() not in ("", str(domain.ID())):
+                        note.unlink()
+        return any(note.exists() for note in notes)
+
     def end(self) -> bool:
         """Resumes and thaws the guest. Returns whether its filesystems have been frozen from `freeze` until now."""
-        if self._resume.exists() or self._thaw.exists():
-            with suppress(ClusterError), self._hypervisor.domain(self._uuid) as domain:
-                if self._is_migrating(domain):  # It would arrive paused or frozen.
-                    domain.abortJob()
+        try:
+            return self._is_unfinished() and self._undo()
+        except ClusterError as error:
+            if HOOK in str(error) or self._is_unfinished():
+                raise
+            return False  # The guest has shut down meanwhile.
+
+    def _undo(self) -> bool:
+        with suppress(ClusterError), self._hypervisor.domain(self._uuid) as domain:
+            if self._is_migrating(domain):  # It would arrive paused or frozen.
+                domain.abortJob()
         self._continue()
         if not self._thaw.exists():
             return False
