@@ -394,6 +394,21 @@ def test_long_transfers_take_turns_and_each_result_is_recorded(monkeypatch):
     assert "has hung" in guests["hung"].replicas[0].error
 
 
+@pytest.mark.parametrize("turns", range(4))
+def test_the_sending_can_be_cancelled_just_when_a_transfer_ends(turns):
+    async def run():
+        replication = scheduled.Replication(Mock(records=Mock(guests={})))
+        running = asyncio.create_task(replication.run())
+        await asyncio.sleep(0.01)
+        replication._has_ended.set()
+        for _ in range(turns):
+            await asyncio.sleep(0)
+        running.cancel()
+        assert (await asyncio.wait([running], timeout=1))[0]
+
+    asyncio.run(run())
+
+
 # --- damage, false clocks and lost targets
 
 

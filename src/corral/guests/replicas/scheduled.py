@@ -65,7 +65,8 @@ class Replication:
                     self._waiting.append((uuid, target))
             self._has_ended.clear()
             with suppress(TimeoutError):
-                await asyncio.wait_for(self._has_ended.wait(), LOOK_S)
+                async with asyncio.timeout(LOOK_S):  # Before Python 3.12, `wait_for` can lose a cancellation.
+                    await self._has_ended.wait()
 
     async def _send(self, guest: Guest, target: str) -> None:
         occasion: object = guest.snapshots, guest.schedule
