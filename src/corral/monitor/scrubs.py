@@ -18,8 +18,8 @@ OVERDUE_SECONDS: Final = 35 * DAY
 
 
 def ago(age: int) -> str:
-    span = count(age // DAY, "day") if age >= 2 * DAY else count(age // HOUR, "hour") if age >= HOUR else "minutes"
-    return f"{span} ago"
+    seconds, unit = (DAY, "day") if age >= 2 * DAY else (HOUR, "hour") if age >= HOUR else (60, "minute")
+    return f"{count(max(1, age // seconds), unit)} ago"
 
 
 def working_mounts(snapshot: Snapshot) -> list[tuple[NodeId, int, MountCondition]]:

@@ -351,7 +351,7 @@ def test_an_absent_node_is_named_with_its_address_and_the_cause_of_its_link(abse
     [
         (TrimState(), "is off"),
         (TrimState(error="no discard"), "is off: no discard"),
-        (TrimState(NOW), "was turned on minutes ago, and none has ended yet"),
+        (TrimState(NOW), "was turned on 1 minute ago, and none has ended yet"),
         (TrimState(1, NOW - 7200), "is on, and the last one has ended 2 hours ago"),
     ],
 )
