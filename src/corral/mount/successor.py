@@ -109,7 +109,7 @@ class Successor:
         if state is not None:
             await native.restarting.take_locks(state, lambda: succession.void_state(self._orders.state))
         elif self._orders.abandoned:
-            native.peers.keeper.release(self._orders.abandoned)
+            native.restarting.abandon(self._orders.abandoned)
         self._backlog = await self._ask_for_connection(world)
         ledger.load()
         if state is None:

@@ -155,7 +155,7 @@ class Server:
             await native.restarting.take_locks(state, passed.void)
             self.point.reach("locked")
         elif abandoned:
-            native.peers.keeper.release(abandoned)
+            native.restarting.abandon(abandoned)
         await asyncio.sleep(self.process.rng.random() / 200)
         if self.point.successor is not self:
             raise ClusterError("its guardian has given it up")

@@ -180,6 +180,12 @@ class Restarting:
         for held in locks:
             await self._filesystem.file_locks.take_again(held)
 
+    def abandon(self, grace: int) -> None:
+        """Ends the grace of a restart that has failed. The old process has left in order, so no other mount looks for
+        the removed files that it has not freed."""
+        self._filesystem.resuming.look_for_unlinked()
+        self._keeper.release(grace)
+
     def resume(self, kernel: KernelState) -> None:
         """Takes over the references of the kernel, after a restart or a failure. Requests may be served from now on."""
         self._filesystem.resuming.inherit(kernel, has_failed=not self._grace)
