@@ -124,17 +124,27 @@ def test_open_files_mappings_locks_and_directories_outlive_a_restart(cluster, tm
 
 
 @slow
-def test_the_space_of_files_that_were_removed_around_a_restart_comes_back(cluster):
+@pytest.mark.parametrize("fails", [False, True])
+def test_the_space_of_files_that_were_removed_around_a_restart_comes_back(cluster, fails):
     cluster.mount_only(1, 2)
     holder, other = cluster.puppet(1), cluster.puppet(2)
     for name in ("mine", "theirs"):
         holder(f"{name} = os.open({name!r}, os.O_RDWR | os.O_CREAT); os.posix_fallocate({name}, 0, 70 << 20)")
     holder("os.unlink('mine')")
-    with Gap(cluster):
+    with Gap(cluster) as gap:
         other("os.unlink('theirs')")
-    holder("os.close(mine); os.close(theirs)")
+        if fails:  # The guardian answers this close, so the next mount never sees the file.
+            holder.begin("os.close(mine)")
+            with gap.descriptor("corral-restart").open("r+b", 0) as state:
+                os.pwrite(state.fileno(), b"?", 20)
+            os.kill(gap.successor, signal.SIGCONT)
+    if fails:
+        holder.result()
+    else:
+        holder("os.close(mine)")
+    holder("os.close(theirs)")
     other(OPEN.format("large"))
-    until(lambda: other("os.posix_fallocate(f, 0, 130 << 20)") is None, "the space")
+    until(lambda: other("os.posix_fallocate(f, 0, 180 << 20)") is None, "the space of both files")
     other("os.close(f); os.unlink('large')")
 
 
