@@ -349,8 +349,8 @@ class World(Protocol):
     def random_bytes(self, count: int) -> bytes: ...
 
     def store(self, name: str, *, vital: bool = True) -> Store:
-        """A named log in this process's state directory. One that is not `vital` never delays the others, and leaves
-        them the reserve of a full disk."""
+        """Returns a named log in this process's state directory. A log that is not `vital` never delays the writes of
+        vital logs, and does not use the reserve of a full disk."""
 
     def has_store(self, name: str) -> bool:
         """Returns whether that log exists. Reading one that does not exist creates it."""

@@ -44,7 +44,8 @@ class ClosedTrees:
                 self._locks.give_up_idle(FAMILY, family)
 
     def _shed(self, number: int) -> int:
-        """Gives a file up unless it is in use, and then returns the formal number of its family, or 0."""
+        """Gives up the glock of a closed file, and returns the formal number of its family. It returns 0 for a file
+        that is in use, is not in memory, or has no clones."""
         size, inode, family = self._sizes.pop(number), self._inodes.by_number.get(number), 0
         if inode is not None and inode.loaded and not inode.opens:
             if not inode.glock.is_idle:

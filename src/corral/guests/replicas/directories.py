@@ -61,6 +61,6 @@ def surplus(results: Mapping[str, Result]) -> list[str]:
 
 
 def fitted(results: Mapping[str, Result], new: Replica) -> Replica:
-    """Replaces the error of `new` by a short text if many transfers have failed."""
+    """Returns `new`, but with a short text in place of its error if ERRORS_MAX results have their own already."""
     is_crowded = sum(each.replica.error not in ("", NO_ROOM) for each in results.values()) >= ERRORS_MAX
     return msgspec.structs.replace(new, error=NO_ROOM) if new.error and is_crowded else new
