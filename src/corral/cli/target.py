@@ -22,6 +22,7 @@ from click.core import ParameterSource
 from corral.asking import answer_to, ask, is_served, silence
 from corral.base.errors import AccessDenied, ClusterError, ConfigurationError, NoAnswer
 from corral.base.text import shell_word
+from corral.base.timeouts import within
 from corral.cli.options import Command, with_options
 from corral.cli.output import ask_secret, tell
 from corral.ipc.answers import MEMBERSHIP, MembershipState
@@ -208,7 +209,7 @@ def _best(directory: Path) -> str:
 def membership_at(socket: str) -> MembershipState:
     """Raises ClusterError if corrald does not answer at once."""
     try:
-        return MEMBERSHIP.read(asyncio.run(asyncio.wait_for(ask(socket, MEMBERSHIP.what), ANSWER_SECONDS)))
+        return MEMBERSHIP.read(asyncio.run(within(ask(socket, MEMBERSHIP.what), ANSWER_SECONDS)))
     except TimeoutError:
         raise silence(ANSWER_SECONDS) from None
 

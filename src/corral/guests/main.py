@@ -256,13 +256,13 @@ async def _run_child(settings: Settings, stopped: asyncio.Event, keeper: Keeper)
     assert child.stdout is not None
     try:
         with suppress(TimeoutError, ProcessLookupError):
-            patience = START_S
-            while sent := await asyncio.wait_for(child.stdout.read(4096), patience):
-                patience = SILENT_S
-                if WAKE in sent:
-                    keeper.guard()
-                if stopped.is_set():
-                    os.kill(child.pid, signal.SIGTERM)
+            async with asyncio.timeout(START_S) as limit:
+                while sent := await child.stdout.read(4096):
+                    if WAKE in sent:
+                        keeper.guard()
+                    if stopped.is_set():
+                        os.kill(child.pid, signal.SIGTERM)
+                    limit.reschedule(asyncio.get_running_loop().time() + SILENT_S)
     finally:
         with suppress(ProcessLookupError):
             os.kill(child.pid, signal.SIGKILL)

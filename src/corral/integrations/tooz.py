@@ -30,6 +30,7 @@ from tooz.coordination import Characteristics, CoordAsyncResult
 from corral.api.dlm import EX, PR, Lock, SpaceState
 from corral.base.errors import ClusterError, LockLost, NotMember, TimedOut, WouldBlock
 from corral.base.limits import TOOZ_GROUP_MAX
+from corral.base.timeouts import within
 from corral.base.units import read_boolean
 from corral.client.link import RECONNECT_MAX
 from corral.client.space import ConnectedSpace
@@ -442,7 +443,7 @@ class CorralDriver(coordination.CoordinationDriverCachedRunWatchers):
         if not isinstance(space, ConnectedSpace) or space.ended:
             raise NotMember(f"{space.state.reason}; stop and start this coordinator")
         try:
-            connection.space._loop.call(asyncio.wait_for(space.wait_open(), timeout))
+            connection.space._loop.call(within(space.wait_open(), timeout))
         except TimeoutError:
             raise NotMember(f"waited {timeout:g} s for the lock service of this node to join the cluster") from None
         return space.state

@@ -14,6 +14,7 @@ from corral.api.gfs import Growth
 from corral.base.errors import ClusterError
 from corral.base.reservations import reserved
 from corral.base.time import SECOND
+from corral.base.timeouts import within
 from corral.base.world import Disk, World
 from corral.gfs.admin.trim import record, trial
 from corral.gfs.disk import hold
@@ -201,10 +202,10 @@ class Reserved(ClusterError):
 async def _briefly(work: Callable[[World], Coroutine[Any, Any, None]]) -> None:
     world = RealWorld("/nonexistent")
     try:
-        await asyncio.wait_for(work(world), IDENTITY_SECONDS)
+        await within(work(world), IDENTITY_SECONDS)
     finally:
         with suppress(TimeoutError):  # Only the storage can end a transfer that hangs.
-            await asyncio.wait_for(world.close(), IDENTITY_SECONDS / 10)
+            await within(world.close(), IDENTITY_SECONDS / 10)
 
 
 def release(path: Path) -> None:

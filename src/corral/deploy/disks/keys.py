@@ -1,6 +1,5 @@
 """Lists the reservation keys on the units of a device, and removes them."""
 
-import asyncio
 import os
 from collections import Counter
 from collections.abc import Awaitable, Callable
@@ -12,6 +11,7 @@ import msgspec
 from corral.base.errors import ClusterError
 from corral.base.ids import NodeId
 from corral.base.reservations import KeyList, Reservation, Unsupported
+from corral.base.timeouts import within
 from corral.deploy.disks.cluster import ClusterView, view_of
 from corral.fence.key import Key
 from corral.ipc.answers import DiskOfNode
@@ -61,7 +61,7 @@ async def through_any_path(unit: RealUnit, command: Callable[[str], Awaitable[T]
     reason = "this host has no path to it"
     for path in await unit.paths():
         try:
-            return await asyncio.wait_for(command(path), PATH_LIMIT_S)
+            return await within(command(path), PATH_LIMIT_S)
         except Unsupported:
             raise
         except OSError as error:

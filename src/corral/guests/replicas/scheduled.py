@@ -65,7 +65,7 @@ class Replication:
                     self._waiting.append((uuid, target))
             self._has_ended.clear()
             with suppress(TimeoutError):
-                async with asyncio.timeout(LOOK_S):  # Before Python 3.12, `wait_for` can lose a cancellation.
+                async with asyncio.timeout(LOOK_S):
                     await self._has_ended.wait()
 
     async def _send(self, guest: Guest, target: str) -> None:

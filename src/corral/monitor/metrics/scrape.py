@@ -12,6 +12,7 @@ from corral.api.images import Inventory
 from corral.asking import Corrald
 from corral.base.errors import ClusterError
 from corral.base.ids import NodeId
+from corral.base.timeouts import within
 from corral.ipc import answers
 from corral.ipc.answers import MountUses, ParticipantFigures
 from corral.ipc.condition import MountState
@@ -67,7 +68,7 @@ async def scrape(socket: str) -> Scrape:
 
 async def _optional(answer: Awaitable[T]) -> T | None:
     with suppress(ClusterError, TimeoutError):
-        return await asyncio.wait_for(answer, 2 * LIMIT_S)
+        return await within(answer, 2 * LIMIT_S)
     return None
 
 
