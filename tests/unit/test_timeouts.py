@@ -26,3 +26,16 @@ def test_the_time_limit_cancels_what_is_awaited():
         return never.cancelled()
 
     assert asyncio.run(story())
+
+
+def test_a_task_that_was_cancelled_earlier_still_gets_its_timeout():
+    """corrald closes its files in such a task. With `asyncio.timeout`, Python 3.11.2 raises CancelledError there."""
+
+    async def story():
+        asyncio.current_task().cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await asyncio.sleep(60)
+        with pytest.raises(TimeoutError):
+            await within(asyncio.sleep(60), 0.01)
+
+    asyncio.run(story())
