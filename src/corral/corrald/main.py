@@ -355,6 +355,8 @@ async def _on_hangup(restart: Restart) -> None:
 async def _stop(node: Node, restart: Restart) -> NodeExit:
     """Leaves cleanly after SIGTERM or SIGINT, but takes no longer than the other nodes would need to fence this node.
     The mounts stay if systemd will start corrald again."""
+    if task := asyncio.current_task():
+        task.uncancel()  # The signal has cancelled it. Before Python 3.11.3, each timeout would count as another one.
     systemd.notify("STOPPING=1")
     if await restarting.is_restart_job():
         await _keep_mounts(restart)
