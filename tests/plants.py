@@ -192,7 +192,7 @@ def of_nodes() -> Iterator[Planted]:
 
         def verdict(seed: int, body: Body = entry.body) -> str:
             said = words_of(run_body, seed, body, errors=Failed)
-            named = re.search(r"\b(?:CLIENT|CMAN|DISK|FUSE|SIM|GFS|RECOVERY|REPLICA)-\d", said)
+            named = re.search(r"\b[A-Z]{3,}-\d", said)
             return said[named.start() :] if named else said
 
         yield Planted(f"nodes: {entry.plant.__name__}", entry.caught_by, entry.plant, verdict, entry.seed)
