@@ -3,6 +3,7 @@
 from typing import NamedTuple
 
 from corral.dlm.recovery import Recovery
+from corral.gfs.ops.references import References
 from corral.gfs.tools.fsck.evidence import lostwrites
 from corral.guests.moves.guests import GuestMoves
 from corral.participant.filesystem.restarting import Restarting
@@ -32,6 +33,9 @@ BUGS = {
     "each_abort_gives_up_the_unused_files": Bug("MOVE-2", GuestMoves, "abort", "if running:", "if False:"),
     "a_failed_restart_leaves_removed_files": Bug(
         "SIM-22", Restarting, "abandon", "self._filesystem.resuming.look_for_unlinked()", "pass"
+    ),
+    "a_scan_trusts_an_earlier_file_of_the_block": Bug(
+        "SIM-22", References, "scan_unlinked", "volume.inodes.known(volume.kernel.ino_of(number)).formal", "0"
     ),
     # These two were bugs of a checker and of a workload.
     "allowed_writers_count_as_fenced": Bug("FENCE-14", keys_pair.Host, "go_alone", "pair.barred.discard(self.me)", "0"),

@@ -65,7 +65,7 @@ class InodeTable:
         handle. No node frees a file that a kernel knows (GFS-27), so the block has not changed its file."""
         number = self._kernel.number_of(ino)
         inode = self._find(number)
-        if inode is not None and not (inode.loaded or inode.in_use() or inode.glock.queue):
+        if inode is not None and not (inode.loaded or inode.in_use() or inode.dirty or inode.glock.queue):
             inode = None  # nothing refers to the earlier file in this block: take the file that is there now
             del self.by_number[number]
         if inode is None:

@@ -303,6 +303,6 @@ class References:
                 volume.locks.drop(rgrp.glock, SH)
             found += len(numbers)
             for number in numbers:
-                inode = volume.inodes.by_number.get(number)
-                await self.reclaim_quietly(number, inode.formal if inode is not None else 0)
+                # The table may still have the formal number of an earlier file in this block, which `known` discards.
+                await self.reclaim_quietly(number, volume.inodes.known(volume.kernel.ino_of(number)).formal)
         return found

@@ -8,6 +8,7 @@ from random import Random
 import pytest
 
 from corral.api.gfs import ROOT, Caller, Changes
+from corral.base.time import SECOND
 from corral.gfs.disk import format as fmt
 from corral.gfs.journal import journal
 from corral.gfs.locking.glock import NOEXP, RGRP, SH, Glock, GlockHolder
@@ -82,6 +83,28 @@ def test_looking_for_unlinked_files_waits_for_the_replay_of_another_death() -> N
     rgrp = survivor.filesystem.volume.rgrp_of(entry.ino)
     world.run(survivor.filesystem.allocation.hold_rgrp(rgrp, SH))
     assert rgrp.state(entry.ino) == fmt.DINODE_STATE
+
+
+def test_an_unlinked_file_is_freed_although_the_survivor_remembers_an_earlier_one_in_its_block() -> None:
+    world = World()
+    cluster = Cluster(world, Random(1))
+    world.run(cluster.begin(2))
+    survivor, victim = (node.filesystem for node in cluster.nodes)
+    earlier = world.run(victim.mknod(ROOT, b"file", 0o100644, 0, CALLER)).ino
+    formal = victim.volume.inodes.known(earlier).formal
+    victim.forget(earlier, 1)
+    world.run(victim.unlink(ROOT, b"file", CALLER))
+    world.settle()
+    world.run(victim.sync())
+    entry, _ = world.run(victim.create(ROOT, b"file", 0o100644, 2, CALLER))
+    assert victim.volume.kernel.number_of(entry.ino) == earlier
+    world.run(victim.unlink(ROOT, b"file", CALLER))
+    world.run(survivor.references.reclaim_quietly(earlier, formal))  # A watch of the earlier file may come this late.
+    world.run(cluster.recover(cluster.kill(cluster.nodes[1]), joined=[]))
+    world.run(world.sleep_until(world.now() + SECOND))
+    rgrp = survivor.volume.rgrp_of(earlier)
+    world.run(survivor.allocation.hold_rgrp(rgrp, SH))
+    assert rgrp.state(earlier) == fmt.FREE
 
 
 def test_what_a_dead_node_counted_is_added_once_everybody_may_go_on() -> None:
