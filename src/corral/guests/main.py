@@ -59,6 +59,7 @@ HOST_MEMORY: Final = 1 << 30  # The host keeps so many bytes for itself, or a qu
 RECONNECT_S: Final = 3600
 SILENT_S: Final = 30  # A service whose loop stands still for so long is killed, because it may hold the lock.
 START_S: Final = 300  # Before its first sign of life it holds no lock, and an overloaded host loads its modules slowly.
+WAITS: Final = 10  # Each of these two limits is divided into so many waits.
 LAST_WRITES_S: Final = 10
 LIFE: Final = b"."  # The service sends these two bytes to the keeper.
 WAKE: Final = b"!"
@@ -255,18 +256,28 @@ async def _run_child(settings: Settings, stopped: asyncio.Event, keeper: Keeper)
     )  # fmt: skip
     assert child.stdout is not None
     try:
-        with suppress(TimeoutError, ProcessLookupError):
-            async with asyncio.timeout(START_S) as limit:
-                while sent := await child.stdout.read(4096):
-                    if WAKE in sent:
-                        keeper.guard()
-                    if stopped.is_set():
-                        os.kill(child.pid, signal.SIGTERM)
-                    limit.reschedule(asyncio.get_running_loop().time() + SILENT_S)
+        with suppress(ProcessLookupError):
+            seconds = START_S
+            while sent := await _listen(child.stdout, seconds):
+                if WAKE in sent:
+                    keeper.guard()
+                if stopped.is_set():
+                    os.kill(child.pid, signal.SIGTERM)
+                seconds = SILENT_S
     finally:
         with suppress(ProcessLookupError):
             os.kill(child.pid, signal.SIGKILL)
     return await child.wait()
+
+
+async def _listen(pipe: asyncio.StreamReader, seconds: float) -> bytes:
+    """Returns the next bytes from the service, or none if it has ended or stays silent for `seconds`. The wait has
+    several parts, so a stall of the keeper or of the whole host uses up only one of them."""
+    for _ in range(WAITS):
+        with suppress(TimeoutError):
+            async with asyncio.timeout(seconds / WAITS):
+                return await pipe.read(4096)
+    return b""
 
 
 # --- the service -----------------------------------------------------------------------------------------------------

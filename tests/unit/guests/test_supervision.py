@@ -3,6 +3,7 @@
 import asyncio
 import subprocess
 import sys
+import time
 from types import SimpleNamespace
 
 from corral.guests import hypervisor, main
@@ -17,6 +18,10 @@ sleep 1
 echo started >> "$0.log"
 [ "$(wc -l < "$0.log")" = 2 ] || { echo; exec sleep 60; }
 """
+LIVING = """#!/bin/sh
+printf '!'
+for _ in $(seq 40); do sleep 0.05; echo; done
+"""
 
 
 def test_a_slow_start_is_awaited_and_a_later_silence_is_not(tmp_path, monkeypatch):
@@ -27,6 +32,15 @@ def test_a_slow_start_is_awaited_and_a_later_silence_is_not(tmp_path, monkeypatc
     (stopped := asyncio.Event()).set()
     asyncio.run(asyncio.wait_for(main._supervise({}, stopped, SimpleNamespace(promise=Promise())), 30))
     assert (tmp_path / "service.log").read_text() == "started\n" * 2
+
+
+def test_a_stall_of_the_keeper_does_not_kill_a_living_service(tmp_path, monkeypatch):
+    (service := tmp_path / "service").write_text(LIVING)
+    service.chmod(0o700)
+    monkeypatch.setattr(sys, "executable", str(service))
+    monkeypatch.setattr(main, "SILENT_S", 1)
+    keeper = SimpleNamespace(guard=lambda: asyncio.get_running_loop().call_soon(time.sleep, 1.5))
+    assert asyncio.run(main._run_child({}, asyncio.Event(), keeper)) == 0
 
 
 def test_the_hook_keeps_the_xml_with_which_qemu_has_ended(tmp_path, monkeypatch):
