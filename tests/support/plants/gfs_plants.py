@@ -107,7 +107,7 @@ def reuse_at_once(patch: pytest.MonkeyPatch) -> None:
 
     def hasty(self: HeldGroups, number: int, count: int) -> None:
         real(self, number, count)
-        rgrp = next(rgrp for rgrp in self.rgrps if rgrp.contains(number))
+        rgrp = self.group_of(number)
         rgrp.make_available(number, count)
 
     patch.setattr(HeldGroups, "free_run", hasty)

@@ -546,7 +546,8 @@ class DirectLoop:
         self._bytes -= slot.size
         self.flushing -= slot.opcode == p.FSYNC
         if slot.index < SLOTS:
-            self._shrink(slot, slot.size)
+            if slot.size > SMALL:
+                self._shrink(slot, slot.size)
             (self._large if slot.index < LARGE_SLOTS else self._small).append(slot)
         else:
             self.threads.give_back(slot.index)

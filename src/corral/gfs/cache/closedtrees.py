@@ -25,12 +25,10 @@ class ClosedTrees:
         self._sizes: Final[dict[int, int]] = {}  # The nodes of each file at its last close, and the oldest comes first.
         self._total = 0
 
-    def closed(self, inode: Inode) -> None:
-        """Notes the last close of a file."""
-        if inode.extents is None or not inode.extents.height or not inode.nlink:
-            return
+    def closed(self, inode: Inode, nodes: int) -> None:
+        """Notes the last close of a file that has a name, and a tree with so many nodes in memory."""
         self._total -= self._sizes.pop(inode.number, 0)
-        size = max(1, inode.extents.count_nodes())
+        size = max(1, nodes)
         families: set[int] = set()
         for _ in range(len(self._sizes)):
             if self._total + size <= NODES_MAX or self._locks.table.gate_closed:  # GFS-176

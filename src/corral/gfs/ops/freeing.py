@@ -73,9 +73,7 @@ class Freeing:
             last = extents.last
             if last is None or last[0] + last[2] <= end_block or extents.ends_shared:
                 break
-            if not all(
-                any(rgrp.contains(number) for rgrp in space.rgrps) for number in (last[1], *extents.last_path())
-            ):
+            if None in map(space.group_of, (last[1], *extents.last_path())):
                 break
             number, count = extents.trim(space, end_block)
             space.free_run(number, count)

@@ -61,8 +61,8 @@ class References:
         inode.opens -= 1
         if self._ends(inode):
             await self.reclaim(inode)
-        elif not inode.opens:
-            self._trees.closed(inode)
+        elif not inode.opens and inode.nlink and inode.extents is not None and inode.extents.root.level:
+            self._trees.closed(inode, inode.extents.count_nodes())
 
     def forget(self, ino: int, lookups: int) -> None:
         volume = self.volume

@@ -534,9 +534,17 @@ class HeldGroups:
         self._volume.journal.free(meta.number, meta)
         self.free_run(meta.number, 1)
 
+    def group_of(self, number: int) -> Rgrp | None:
+        """Returns the held group that has this block, if one has."""
+        for rgrp in self.rgrps:
+            if rgrp.contains(number):
+                return rgrp
+        return None
+
     def free_run(self, number: int, count: int) -> None:
         """Frees blocks. If the bitmap does not show all of them as used, they are left to a repair."""
-        rgrp = next(rgrp for rgrp in self.rgrps if rgrp.contains(number))
+        rgrp = self.group_of(number)
+        assert rgrp is not None, "the caller holds the group"
         journal = self._volume.journal
         if self._inode is not None:
             self._inode.blocks = self._inode.blocks - count if self._inode.blocks > count else 1

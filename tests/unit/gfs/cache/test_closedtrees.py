@@ -59,4 +59,4 @@ def test_many_snapshots_keep_few_extents_in_memory(monkeypatch):
 
 @caught_by("GFS-176", test_many_snapshots_keep_few_extents_in_memory)
 def test_plant_closed_files_keep_their_extents(patch):
-    patch.setattr(closedtrees.ClosedTrees, "closed", lambda _self, _inode: None)
+    patch.setattr(closedtrees.ClosedTrees, "closed", lambda *_: None)
