@@ -9,11 +9,20 @@ import pytest
 from corral.corrald import main, restarting
 
 
-def test_the_time_limits_of_a_stop_work_in_the_cancelled_task(monkeypatch):
-    async def hanging_systemctl():
-        assert (await restarting._run(["sleep", "60"], 0.01)).status is None
-        return False
+async def hanging_systemctl():
+    with pytest.raises(TimeoutError):
+        async with asyncio.timeout(0.01):
+            await asyncio.sleep(60)
+    return False
 
+
+async def cancelled_twice():
+    for _ in ("a signal", "a fatal error"):
+        asyncio.current_task().cancel()
+    await asyncio.sleep(60)
+
+
+def test_the_time_limits_of_a_stop_work_in_the_cancelled_task(monkeypatch):
     monkeypatch.setattr(restarting, "is_restart_job", hanging_systemctl)
     monkeypatch.setattr(restarting, "stop_mount_units", AsyncMock())
 
@@ -24,10 +33,17 @@ def test_the_time_limits_of_a_stop_work_in_the_cancelled_task(monkeypatch):
             leave=AsyncMock(),
             ended=asyncio.get_running_loop().create_future(),
         )
-        asyncio.current_task().cancel()
         with pytest.raises(asyncio.CancelledError):
-            await asyncio.sleep(60)
+            await cancelled_twice()
         assert "leaving took too long" in (await main._stop(node, None)).reason
         node.leave.assert_awaited_once()
 
     asyncio.run(story())
+
+
+def test_a_stop_before_the_node_runs_unmounts_although_systemctl_hangs(monkeypatch):
+    monkeypatch.setattr(restarting, "is_restart_job", hanging_systemctl)
+    monkeypatch.setattr(main, "unmount_waiting", unmount := AsyncMock())
+    with pytest.raises(asyncio.CancelledError):
+        asyncio.run(main._unmount_after_stop(SimpleNamespace(has_failed=False), "socket", cancelled_twice()))
+    unmount.assert_awaited_once()
