@@ -18,6 +18,7 @@ from corral.base.time import MILLISECOND, SECOND, Instant
 from corral.base.world import World
 from corral.gfs.cache.damage import Damaged
 from corral.gfs.cache.data import DataCache, FileData
+from corral.gfs.cache.errors import Reused
 from corral.gfs.cache.graces import Graces
 from corral.gfs.cache.grants import Grants
 from corral.gfs.cache.groups import Groups
@@ -463,9 +464,9 @@ class Volume:
             block = await self.read_block(inode.number)
             formal = fmt.DINODE_HEAD.unpack_from(block, fmt.HEADER_SIZE)[0]
             kind = fmt.HEADER.unpack_from(block)[1]
-            if inode.freed or block == fmt.ZERO_BLOCK:
-                raise OSError(ESTALE, "stale file handle")
             if inode.formal and (kind != fmt.DINODE or formal != inode.formal) and fmt.verified(bytes(block)):
+                raise Reused(formal if kind == fmt.DINODE else 0)
+            if inode.freed or block == fmt.ZERO_BLOCK:
                 raise OSError(ESTALE, "stale file handle")
             if inode.number in self.inodes.doubted:
                 if not await self.is_dinode(inode.number):

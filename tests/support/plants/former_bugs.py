@@ -35,7 +35,7 @@ BUGS = {
         "SIM-22", Restarting, "abandon", "self._filesystem.resuming.look_for_unlinked()", "pass"
     ),
     "a_scan_trusts_an_earlier_file_of_the_block": Bug(
-        "SIM-22", References, "scan_unlinked", "volume.inodes.known(volume.kernel.ino_of(number)).formal", "0"
+        "SIM-22", References, "_reclaim", "self.reclaim_soon(inode.number, error.formal)", "pass"
     ),
     # These two were bugs of a checker and of a workload.
     "allowed_writers_count_as_fenced": Bug("FENCE-14", keys_pair.Host, "go_alone", "pair.barred.discard(self.me)", "0"),

@@ -23,6 +23,7 @@ from corral.base.coroutines import continued
 from corral.base.time import SECOND
 from corral.gfs.cache.closedtrees import ClosedTrees
 from corral.gfs.cache.damage import Damaged
+from corral.gfs.cache.errors import Reused
 from corral.gfs.cache.inode import Inode
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.format import BlockDamaged
@@ -188,7 +189,10 @@ class References:
                 raise
             if volume.inodes.is_replaced(inode, inode.formal):
                 raise Deferred from None
-            return  # Another node has freed it.
+            # Another node has freed it. A scan may have meant the next file in this block, and got this object.
+            if isinstance(error, Reused) and error.formal and await self._is_unlinked(inode.number):
+                self.reclaim_soon(inode.number, error.formal)
+            return
         try:
             if inode.nlink or volume.refuses():
                 return
@@ -303,6 +307,5 @@ class References:
                 volume.locks.drop(rgrp.glock, SH)
             found += len(numbers)
             for number in numbers:
-                # The table may still have the formal number of an earlier file in this block, which `known` discards.
-                await self.reclaim_quietly(number, volume.inodes.known(volume.kernel.ino_of(number)).formal)
+                await self.reclaim_quietly(number, 0)
         return found

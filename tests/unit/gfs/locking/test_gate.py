@@ -85,7 +85,8 @@ def test_looking_for_unlinked_files_waits_for_the_replay_of_another_death() -> N
     assert rgrp.state(entry.ino) == fmt.DINODE_STATE
 
 
-def test_an_unlinked_file_is_freed_although_the_survivor_remembers_an_earlier_one_in_its_block() -> None:
+@pytest.mark.parametrize("is_during_scan", [False, pytest.param(True, marks=pytest.mark.interpreted)])
+def test_an_unlinked_file_is_freed_although_the_survivor_remembers_an_earlier_one_in_its_block(is_during_scan) -> None:
     world = World()
     cluster = Cluster(world, Random(1))
     world.run(cluster.begin(2))
@@ -99,7 +100,18 @@ def test_an_unlinked_file_is_freed_although_the_survivor_remembers_an_earlier_on
     entry, _ = world.run(victim.create(ROOT, b"file", 0o100644, 2, CALLER))
     assert victim.volume.kernel.number_of(entry.ino) == earlier
     world.run(victim.unlink(ROOT, b"file", CALLER))
-    world.run(survivor.references.reclaim_quietly(earlier, formal))  # A watch of the earlier file may come this late.
+    world.run(victim.sync())
+    late = survivor.references.reclaim_quietly(earlier, formal)  # A watch of the earlier file may come this late.
+    if is_during_scan:
+        throttle = survivor.volume.throttle
+
+        async def after_the_watch():
+            survivor.volume.throttle = throttle
+            await late
+
+        survivor.volume.throttle = after_the_watch
+    else:
+        world.run(late)
     world.run(cluster.recover(cluster.kill(cluster.nodes[1]), joined=[]))
     world.run(world.sleep_until(world.now() + SECOND))
     rgrp = survivor.volume.rgrp_of(earlier)
