@@ -12,6 +12,7 @@ Each node has one FenceEngine. The recovery coordinator starts it first in the g
     RoundDone      when every victim of the round is known to be fenced or averted, and no agent started here still
                    works on a node that is a member.
     Stop           cancels running agents. If an agent succeeds nevertheless, this is a fact like any other.
+                   Otherwise the turn ends with the agent.
 
 Facts (ledger.py) stay true, so they may arrive in any order; turns belong to one round.
 
@@ -23,6 +24,7 @@ Invariants
   FENCE-6  ledger.py
   FENCE-7  a member begins an attempt only in its own turn, and one per victim at a time
   FENCE-26 only a witness is spared its fence, and only by a quorum
+  FENCE-31 each Attempting is followed by VictimDone or TurnFailed, also after Stop, unless a new round begins first
 The simulator checks FENCE-3, liveness: every victim that a method of some member can fence is fenced.
 
 The model is fenced (cluster3 `fence/fenced/recover.c`) with Pacemaker's topology. Deviations: turns pass to other
@@ -145,6 +147,8 @@ class FenceEngine:
             self._fenced_outside(now, event)
         if self._running:
             self._advance(now)
+        else:
+            self._give_up_turns()
         self._rearm(now)
 
     def ready(self) -> Ready:
@@ -316,6 +320,17 @@ class FenceEngine:
                 attempt.abandoned = True
                 self._cancel(attempt)
 
+    def _give_up_turns(self) -> None:
+        """FENCE-31. Another member may have refused the view for which this one has stopped. As long as it believes
+        that an agent works here, it would refuse each further view with the victim's node."""
+        working = {attempt.victim for attempt in self._attempts.values()}
+        for victim in self._waiting_victims():
+            if victim.is_announced and victim.incarnation not in working:
+                assert self._round is not None
+                victim.is_announced = False
+                text = f"node {self._label(self._me)} has stopped fencing for a new view"
+                self._broadcast(TurnFailed(self._round.id, victim.incarnation, victim.turn, text, False))
+
     def _ask_history(self, joined: set[NodeId]) -> None:
         if self._me in joined and not self._has_history and self._order[0] != self._me:
             assert self._round is not None
@@ -385,6 +400,7 @@ class FenceEngine:
         self._run(now, victim.incarnation, method, "off")
         if not self._repeats.is_retry(victim.incarnation, method.name):
             self._out.emit.append(FenceStarted(victim.incarnation, method.name, self._me))
+        victim.is_announced = True
         self._broadcast(Attempting(self._round.id, victim.incarnation, victim.turn, method.name))
 
     def _run(self, now: Instant, victim: NodeIncarnation, method: Method, action: str) -> None:
@@ -410,6 +426,7 @@ class FenceEngine:
         victim.turn = turn + 1
         victim.method = 0
         victim.remote = ""
+        victim.is_announced = False
         if victim.turn % len(self._order) == 0:
             victim.not_before = now + self._retry
 
@@ -584,7 +601,7 @@ class FenceEngine:
             attempt = self._attempts[attempt_id]
             if attempt.victim == fact.victim and attempt.action == "off":
                 self._cancel(attempt)
-        if announce and self._running:
+        if announce:
             self._broadcast(fact)
 
     def _fact(

@@ -24,6 +24,7 @@ class Victim:
         self.turn = 0
         self.method = 0
         self.remote = ""  # the method of the agent that runs on another member
+        self.is_announced = False  # This member has sent Attempting in its present turn.
         self.deferrals = 0  # turns of other members that FenceDeferred has reported
         self.failures = 0
         self.last_error = ""

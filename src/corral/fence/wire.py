@@ -35,7 +35,8 @@ class VictimDone(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
 
 
 class TurnFailed(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
-    """Each of the sender's methods has failed once. Turn `turn` is over, and the next member in the order continues."""
+    """Each of the sender's methods has failed once, or it has stopped for a new view. Turn `turn` is over, and the next
+    member in the order continues."""
 
     round: Count
     victim: NodeIncarnation

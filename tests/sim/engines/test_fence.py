@@ -40,6 +40,6 @@ def test_a_planted_bug_is_caught(method: str, bug: Callable[..., Any], invariant
                 fence_cluster.run(seed)
             except fence_cluster.Violation as error:  # the checker's word, not the engine's own assert
                 verdicts.append(str(error))
-                if invariant in str(error):
+                if f"{invariant}:" in str(error):
                     return
     raise AssertionError(f"{invariant} was never named: {verdicts}")

@@ -15,7 +15,8 @@ when the view is promised.
 Checked at every step: FENCE-1 (a node is reported as fenced, and a round is done, only when the incarnation does not
 act), FENCE-2 (no attempt against a member), FENCE-4 (a round is done without own agents at work on a member; where
 joins are answered WAIT, no agent of a member hits a member that joined clean), FENCE-7 (one fencer a victim and round).
-After the faults stop FENCE-3: the last round ends within a bound.
+With odd seeds, only some members stop at last, and the others may not wait for them (FENCE-31). After the faults
+stop FENCE-3: the last round ends within a bound.
 """
 
 import hashlib
@@ -111,6 +112,7 @@ class Cluster:
         self.left: set[NodeIncarnation] = set()
         self.known_fenced: set[NodeIncarnation] = set()
         self.wanted: list[Life] = []  # that want to be in the view
+        self.stops_some = seed % 2 == 1  # This begins a new round, which would hide one that never ends.
         self.calm = False
         self.steps = 0
         self.counts: dict[str, int] = {}
@@ -490,12 +492,28 @@ class Cluster:
                     self.feed(life, ManualAck(waiting.victim, "pulled the plug", 1))
                     return
 
+    def stop_some(self) -> None:
+        """The other members refuse the same proposal, and do not learn that these have promised it."""
+        self.run_until(self.now + self.random.randint(0, 4 * SECOND))
+        stopped = self.random.sample(self.view, self.random.randint(min(1, len(self.view)), len(self.view)))
+        for life in stopped:
+            self.feed(life, Stop())
+        before = self.proposal, [life.round for life in stopped]
+        self.run_until(self.now + SETTLE)
+        if before == (self.proposal, [life.round for life in stopped]):
+            for life in self.view:
+                kept_out = [node for node in self.nodes if life.runs and life.engine.fencing(node)]
+                self.check(not kept_out, f"FENCE-31: no agent runs, and {life.id} refuses the nodes {kept_out}")
+        self.propose()
+
     def go(self) -> "Cluster":
         self.begin()
         while self.now < FAULTS_LAST:
             self.run_until(self.now + self.random.randint(0, 4 * SECOND))
             if self.now > 9 * SECOND:
                 self.fault()
+        if self.stops_some:
+            self.stop_some()
         self.calm = True
         self.tell("the faults end")
         for node in self.nodes:

@@ -83,6 +83,10 @@ def every_word_is_news(engine: Any, now: int, fact: Any, *, announce: bool) -> N
 original_learn = FenceEngine._learn
 
 
+def a_stopped_member_keeps_its_turn(engine: Any) -> None:
+    pass
+
+
 PLANTS: list[tuple[str, Callable[..., Any], str]] = [
     ("_attempt_done", failure_is_success, "FENCE-1"),
     ("_rejoined_clean", any_rejoin_is_clean, "FENCE-1"),
@@ -94,4 +98,5 @@ PLANTS: list[tuple[str, Callable[..., Any], str]] = [
     ("_stop", agents_of_old_rounds_are_forgotten, "FENCE-4"),
     ("_learn", every_word_is_news, "FENCE-6"),
     ("_start", every_member_is_first, "FENCE-7"),
+    ("_give_up_turns", a_stopped_member_keeps_its_turn, "FENCE-31"),
 ]

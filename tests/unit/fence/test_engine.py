@@ -361,12 +361,29 @@ def test_stop_cancels_agents_and_the_next_round_starts_from_the_beginning() -> N
     assert not b.count(FenceFailed)
 
 
+def test_a_member_that_has_not_stopped_lets_the_victim_join_when_the_agent_of_a_stopped_one_has_ended() -> None:
+    fencer, other = bench(1), bench(2)
+    for b in (fencer, other):
+        b.start(2, [ONE, TWO], [THREE])
+    other.receive(1, fencer.take(Attempting)[0][1])
+    fencer.step(Stop())
+    assert fencer.take(TurnFailed) == [], "the agent may still work"
+    fencer.answer(False, "stopped")
+    fencer.sleep(60)
+    ((_, ended),) = fencer.take(TurnFailed)
+    other.receive(1, ended)
+    other.answer(False)
+    other.answer(False)
+    assert not other.engine.fencing(3), "FENCE-31"
+
+
 def test_a_success_after_stop_is_a_fact() -> None:
     b = bench()
     b.start(2, [ONE, TWO], [THREE])
     b.step(Stop())
     assert only(b.answer(True), NodeFenced).victim == THREE
-    assert b.take(VictimDone) == [], "between rounds nobody is told"
+    assert [node for node, _ in b.take(VictimDone)] == [2], "FENCE-31"
+    assert b.take(TurnFailed) == []
     assert b.start(3, [ONE, TWO], [THREE]) == [RoundDone(3)]
     assert [node for node, _ in b.take(VictimDone)] == [2]
 
