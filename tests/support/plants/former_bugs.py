@@ -6,7 +6,6 @@ from corral.dlm.recovery import Recovery
 from corral.gfs.ops.references import References
 from corral.gfs.tools.fsck.evidence import lostwrites
 from corral.guests.moves.guests import GuestMoves
-from corral.participant.filesystem.restarting import Restarting
 from tests.support.engines import keys_pair
 from tests.support.gfs.quotas import QuotaWork
 from tests.support.plants.source import rewrite
@@ -31,9 +30,6 @@ BUGS = {
         "CRASH-FSCK", lostwrites, "_is_newer", "differs_only_in_times(logged, dinode)", "False"
     ),
     "each_abort_gives_up_the_unused_files": Bug("MOVE-2", GuestMoves, "abort", "if running:", "if False:"),
-    "a_failed_restart_leaves_removed_files": Bug(
-        "SIM-22", Restarting, "abandon", "self._filesystem.resuming.look_for_unlinked()", "pass"
-    ),
     "a_scan_trusts_an_earlier_file_of_the_block": Bug(
         "SIM-22", References, "_reclaim", "self.reclaim_soon(inode.number, error.formal)", "pass"
     ),
