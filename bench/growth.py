@@ -315,7 +315,7 @@ def main() -> None:
                 row = Row(f"{name}, {size:,}: {figure}", unit, mark=MARK, of=f"at {sizes[0]:,}", marked_ratio=True)
                 row.add(value, beside=first[figure])
                 results.add(row)
-    results.write(options.json)
+        results.write(options.json)  # A later failure must not lose an hour of figures.
 
 
 if __name__ == "__main__":
