@@ -1,7 +1,6 @@
 """The suite over `tcp` and the example of the guide, and transports with faults. tests/tipc has `tipc`."""
 
 import asyncio
-import contextlib
 import errno
 import re
 import socket
@@ -157,4 +156,7 @@ def survives_a_fault(tmp_path: Path) -> None:
 
 @caught_by("WORLD-18", survives_a_fault)
 def test_plant_an_exception_of_a_transport_escapes(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(ChosenTransport, "blaming", lambda *_: contextlib.nullcontext())
+    def report(_transport, _task, error):
+        raise error
+
+    patch.setattr(ChosenTransport, "report", report)

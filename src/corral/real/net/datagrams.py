@@ -10,6 +10,7 @@ from collections.abc import Callable
 from typing import Final, final
 
 from corral.api.transport import Datagrams
+from corral.config.providers import FAULTS
 from corral.real.net.counters import Counters
 from corral.real.net.stream import Fatal
 from corral.real.net.transports.chosen import ChosenTransport
@@ -48,12 +49,13 @@ class RealDatagrams:
         if self._closed:
             return
         try:
-            with self._transport.blaming("send a datagram"):
-                if (way := self._bound.way_to(address)) is not None:
-                    way[0].sendto(payload, way[1])
-                    return
+            if (way := self._bound.way_to(address)) is not None:
+                way[0].sendto(payload, way[1])
+                return
         except OSError:  # full buffer, unreachable host, oversized datagram, closed port: all count as loss
             pass
+        except FAULTS as error:
+            self._transport.report("send a datagram", error)
         self._counters.datagrams_dropped += 1
 
     def close(self) -> None:
@@ -69,11 +71,13 @@ class RealDatagrams:
         for _ in range(DATAGRAM_BATCH):
             try:
                 payload, name = sock.recvfrom(DATAGRAM_MAX)
-                with self._transport.blaming("name the sender of a datagram"):
-                    sender = self._bound.address_of(name)
+                sender = self._bound.address_of(name)
             except (BlockingIOError, InterruptedError):
                 return
             except OSError:  # for example, an ICMP error for an earlier datagram
+                continue
+            except FAULTS as error:
+                self._transport.report("name the sender of a datagram", error)
                 continue
             try:
                 self._deliver(sender, payload)

@@ -42,9 +42,13 @@ class ChosenTransport:
         except OSError:
             raise
         except FAULTS as error:
-            sentence = str(TRANSPORTS.blame(self.name, task, error, self.table))
-            self._warn(task, sentence)
-            raise TransportFault(errno.EPROTO, sentence) from None
+            raise TransportFault(errno.EPROTO, self.report(task, error)) from None
+
+    def report(self, task: str, error: BaseException) -> str:
+        """Warns of a fault of the provider, and returns the sentence."""
+        sentence = str(TRANSPORTS.blame(self.name, task, error, self.table))
+        self._warn(task, sentence)
+        return sentence
 
     @contextmanager
     def surviving(self, task: str) -> Iterator[None]:
@@ -52,7 +56,7 @@ class ChosenTransport:
         try:
             yield
         except FAULTS as error:
-            self._warn(task, str(TRANSPORTS.blame(self.name, task, error, self.table)))
+            self.report(task, error)
 
     def opened(self, bound: Bound) -> tuple[tuple[socket, ...], str]:
         """Returns the sockets and the address, or closes them and raises. Call it within `blaming`."""
