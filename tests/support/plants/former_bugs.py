@@ -3,7 +3,6 @@
 from typing import NamedTuple
 
 from corral.dlm.recovery import Recovery
-from corral.gfs.ops.references import References
 from corral.gfs.tools.fsck.evidence import lostwrites
 from corral.guests.moves.guests import GuestMoves
 from tests.support.engines import keys_pair
@@ -30,9 +29,6 @@ BUGS = {
         "CRASH-FSCK", lostwrites, "_is_newer", "differs_only_in_times(logged, dinode)", "False"
     ),
     "each_abort_gives_up_the_unused_files": Bug("MOVE-2", GuestMoves, "abort", "if running:", "if False:"),
-    "a_scan_trusts_an_earlier_file_of_the_block": Bug(
-        "SIM-22", References, "_reclaim", "self.reclaim_soon(inode.number, error.formal)", "pass"
-    ),
     # These two were bugs of a checker and of a workload.
     "allowed_writers_count_as_fenced": Bug("FENCE-14", keys_pair.Host, "go_alone", "pair.barred.discard(self.me)", "0"),
     "a_full_quota_counts_as_a_failure": Bug(

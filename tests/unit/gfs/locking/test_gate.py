@@ -13,10 +13,12 @@ from corral.gfs.disk import format as fmt
 from corral.gfs.journal import journal
 from corral.gfs.locking.glock import NOEXP, RGRP, SH, Glock, GlockHolder
 from corral.gfs.locking.glocks import Glocks
+from corral.gfs.ops.references import References
 from tests.support.engines.gfs.nodes import Cluster
 from tests.support.gfs.world import World
 from tests.support.plants.beside import caught_by
 from tests.support.plants.gfs_plants import no_gate
+from tests.support.plants.source import rewrite
 
 CALLER = Caller(0, 0, 1)
 
@@ -117,6 +119,15 @@ def test_an_unlinked_file_is_freed_although_the_survivor_remembers_an_earlier_on
     rgrp = survivor.volume.rgrp_of(earlier)
     world.run(survivor.allocation.hold_rgrp(rgrp, SH))
     assert rgrp.state(earlier) == fmt.FREE
+
+
+def a_late_watch_during_the_scan():
+    test_an_unlinked_file_is_freed_although_the_survivor_remembers_an_earlier_one_in_its_block(is_during_scan=True)
+
+
+@caught_by("SIM-22", a_late_watch_during_the_scan)
+def test_plant_a_scan_trusts_an_earlier_file_of_the_block(patch):
+    rewrite(patch, References, "_reclaim", "self.reclaim_soon(inode.number, error.formal)", "pass")
 
 
 def test_what_a_dead_node_counted_is_added_once_everybody_may_go_on() -> None:
