@@ -27,6 +27,7 @@ from corral.gfs.journal.replay import JournalDamaged
 from tests.simulator.harness import Body, Failed
 from tests.simulator.harness import run as run_body
 from tests.support.engines import (
+    cman_agents,
     cman_changes,
     cman_cluster,
     fence_cluster,
@@ -84,6 +85,7 @@ def words_of(run: Callable[..., Any], *arguments: Any, errors: Any = AssertionEr
 def of_cman() -> Iterator[Planted]:
     yield from of_links("cman", cman_plants.PLANTS, cman_cluster.run)
     yield from of_links("cman.changes", change_plants.PLANTS, cman_changes.run)
+    yield from of_links("cman.agents", cman_plants.AGENT_PLANTS, cman_agents.run)
     yield from of_links("presence", presence_plants.PLANTS, partial(presence_cluster.run, faults=14))
 
 

@@ -161,6 +161,7 @@ FORMER_NAMES: Final = {"lift": "recovery"}  # of bodies, in commands and in the 
 BODIES: Final[Mapping[str, Body]] = {
     "cman": Body("engines.cman_cluster:run", 5000, 50),
     "cman.changes": Body("engines.cman_changes:run", 20000, 50),
+    "cman.agents": Body("engines.cman_agents:run", 3000, 50),
     "presence": Body("engines.presence_cluster:run", 5000, 50),
     "recovery": Body("engines.recovery_cluster:run", 4000, 50),
     "dlm": Body("engines.dlm_cluster:run", 5000, 50),

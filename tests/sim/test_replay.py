@@ -64,6 +64,7 @@ def a_scrub_trusts_a_read_without_the_glock(patch: pytest.MonkeyPatch) -> None:
 PLANTS: dict[str, tuple[Callable[[pytest.MonkeyPatch], Any], str]] = {
     "cman": (lambda patch: cman_plants.echo_outsiders(patch.setattr), "CMAN-10"),
     "cman.changes": (lambda patch: change_plants.no_node_catches_up(patch.setattr), "CMAN-11"),
+    "cman.agents": (lambda patch: cman_plants.refuse_without_a_reason(patch.setattr), "CMAN-26"),
     "presence": (lambda patch: cman_plants.install_early(patch.setattr), "CMAN-2"),
     "recovery": (lambda patch: recovery_plants.gives_a_slot_of_the_dead_away(patch.setattr), "RECOVERY-1"),
     "dlm": (dlm_plants.overtake_conversions, "DLM-1"),

@@ -70,7 +70,7 @@ def numbers(heading: str) -> list[int]:
 
 def test_the_documented_flags_and_reasons_are_those_of_the_code() -> None:
     flags = [wire.WILLING, wire.QUIET, wire.FORGOTTEN, wire.STATEFUL, wire.HANGING, wire.ANSWERS, wire.CHANGES]
-    assert numbers("Flags of a node") == [*flags, wire.PATIENT]
+    assert numbers("Flags of a node") == [*flags, wire.PATIENT, wire.EXPLAINS]
     reasons = [wire.PROMISED, wire.UNWILLING, wire.UNREACHABLE, wire.DISPLACING, wire.OUTDATED, wire.WAIT]
     assert numbers("Reasons of a refusal") == reasons
 

@@ -54,6 +54,7 @@ class Capability(Enum):
     WHOLE_CLONES = "0.4.0", "the clone of a file that is being written", "its ioctl"
     MOUNT_CHANGES = "0.4.0", "corrald reports changes of its mounts to programs", "the question mounts.next"
     LATE_MEMBERS = "0.4.0", "a host whose network returns late after an outage is not fenced", "the flag PATIENT"
+    KEPT_OUT = "0.4.0", "a host that returns while it is fenced disturbs no other one", "the flag EXPLAINS"
     GUEST_RULES = "0.4.0", "rules, checks and snapshots of protected guests", "`Host.version` of their service"
     NIGHTLY_TRIM = "0.4.0", "the nightly trim", "its ioctl, and `MountCondition.trim` is not None"
     DIFFERENCES = "0.4.0", "`corral gfs diff`", "its ioctl"

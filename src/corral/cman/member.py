@@ -37,6 +37,7 @@ from corral.cman.wire import (
     DISPLACING,
     EPOCH_JUMP_MAX,
     EPOCH_MAX,
+    EXPLAINS,
     FORGOTTEN,
     OUTDATED,
     PATIENT,
@@ -54,6 +55,7 @@ from corral.cman.wire import (
     Forgotten,
     Install,
     InstalledView,
+    KeptOut,
     Leaving,
     Message,
     Nack,
@@ -96,6 +98,8 @@ class LocalMember:
         self._pending: Propose | None = None  # the newest proposal accepted in this incarnation
         self._first_epoch = EPOCH_MAX  # of the first promise of this incarnation
         self._held_elsewhere = NO_VIEW  # a quorate view that a peer has accepted, whose record was not newer than ours
+        self._promised_members: tuple[NodeIncarnation, ...] = ()
+        self._kept_out: frozenset[NodeId] = frozenset()  # as the peers were told
         self._attachment = b""
         self._left_cleanly = False
         self._lease_unused = False
@@ -115,7 +119,7 @@ class LocalMember:
 
     @property
     def flags(self) -> int:
-        flags = CHANGES | (WILLING if self.willing else 0) | (0 if self.is_urgent else PATIENT)
+        flags = CHANGES | EXPLAINS | (WILLING if self.willing else 0) | (0 if self.is_urgent else PATIENT)
         if self.state.record is None:
             flags |= FORGOTTEN
         return flags | (STATEFUL if self._stateful else 0)
@@ -187,10 +191,27 @@ class LocalMember:
         return self.would_suspend(member) or self.is_worked_on(member)
 
     def is_worked_on(self, member: NodeIncarnation) -> bool:
-        """The agent on this node was started against an earlier incarnation, and would kill this incarnation too."""
-        if member.node not in self._peers.fencing or (self.view is not None and member in self.view.members):
-            return False
-        return self.newest is None or member not in self.newest.members
+        """Returns whether this is a newcomer, and an agent that was started against an earlier incarnation would kill
+        it too. A view without a quorum has not let it in."""
+        return self._peers.is_worked_on(member.node) and (self.newest is None or member not in self.newest.members)
+
+    def fencing_changed(self, nodes: frozenset[NodeId]) -> None:
+        self._peers.fencing = nodes
+        self._announce(self._kept_out & nodes)
+
+    def announce_kept_out(self) -> None:
+        """Decides CMAN-26. A peer wants another view, and may not know of the agents. It would stop for that view again
+        and again, or pass over this node as a coordinator without progress. This node names only what its own fencing
+        knows, so that no two nodes keep each other's report alive."""
+        if self._peers.all_explain:
+            self._announce(self._peers.fencing.intersection(self._peers.rows))
+
+    def _announce(self, nodes: frozenset[NodeId]) -> None:
+        if nodes != self._kept_out:
+            self._kept_out = nodes
+            message = KeptOut(tuple(sorted(nodes)))
+            for node in sorted(self._peers.sessions):
+                self.send(node, message)
 
     def would_suspend(self, member: NodeIncarnation) -> bool:
         """Returns whether this node continues alone, and its lease would lapse in a view with `member`, which does not
@@ -232,6 +253,8 @@ class LocalMember:
         """Sends what the peer may have missed without a session."""
         node = session.peer.node
         self.send_status(node, outage_ms)
+        if self._kept_out:
+            self.send(node, KeptOut(tuple(sorted(self._kept_out))))
         if self.leaving:
             self.send(node, Leaving(self.me.incarnation, self._lease_unused))
         view = self.view
@@ -239,6 +262,7 @@ class LocalMember:
             self.send(node, Install(view.id))  # the first one may have been lost with the old session
 
     def session_lost(self, peer: MemberId) -> None:
+        self._peers.keeps_out(peer.node, ())
         if self.view is not None and self.view.incarnation_of(peer.node) == peer.incarnation:
             self.broken = True
 
@@ -270,17 +294,21 @@ class LocalMember:
 
     # --- promise ---------------------------------------------------------------------------------------------------
 
-    def promise(self, view_id: ViewId) -> None:
+    def promise(self, view_id: ViewId, members: tuple[NodeIncarnation, ...]) -> None:
         self.persist(PromisedView(view_id))  # asserts CMAN-4
+        self._promised_members = members
         self._first_epoch = min(self._first_epoch, view_id.epoch)
         self.stopped = True
         self.out.emit.append(StopServices(view_id))
 
-    def attached(self, event: Attach) -> Promise | None:
+    def attached(self, event: Attach) -> Promise | Nack | None:
         """The services have stopped, so the promise may leave: no service of the previous view runs after it."""
         assert len(event.data) <= ATTACHMENT_MAX
         if event.id != self.state.promised or not self.willing:
             return None  # a newer promise will emit StopServices again
+        if any(self.is_worked_on(member) for member in self._promised_members) and self._peers.all_explain:
+            self.announce_kept_out()
+            return Nack(event.id.epoch, event.id, WAIT)  # FENCE-12: the agent began while the promise was written
         self._attachment = event.data
         return self._own_promise(event.id.epoch)
 
@@ -303,11 +331,13 @@ class LocalMember:
         reason = self._refusal(prepare, proposer)
         if reason == OUTDATED or (reason == UNWILLING and self.willing):
             self.send_status(peer.node)
+        if reason == WAIT:
+            self.announce_kept_out()
         if reason:
             self.send(peer.node, Nack(prepare.epoch, self.state.promised, reason))
             return
         self.progress_at = now
-        self.promise(ViewId(prepare.epoch, peer.node))
+        self.promise(ViewId(prepare.epoch, peer.node), members)
 
     def _refusal(self, prepare: Prepare, proposer: NodeIncarnation) -> int:
         if not self.willing:

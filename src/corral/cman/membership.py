@@ -16,6 +16,8 @@ CMAN-3   A node accepts only what it promised: promised == (epoch, coordinator) 
 CMAN-5   If a quorate view was installed, every quorate view with a higher epoch has a member that accepted it. So an
          incarnation that an installed quorate view leaves out is in no later one.
 CMAN-9   A node without memory is not counted in any quorum, and gets memory from an installed quorate view only.
+CMAN-26  If all nodes have the flag EXPLAINS, a node that one member keeps out because of a fence agent does not prevent
+         a view of the others, and no member is left out because of it.
 """
 
 from typing import Final, final
@@ -56,6 +58,7 @@ from corral.cman.wire import (
     Accept,
     ActiveView,
     Install,
+    KeptOut,
     Leaving,
     Message,
     Nack,
@@ -130,7 +133,7 @@ class MembershipEngine:
         elif isinstance(event, KnownElsewhere):
             local.outdated(event.known)
         elif isinstance(event, FencingNow):
-            self._peers.fencing = event.nodes
+            local.fencing_changed(event.nodes)
         elif isinstance(event, Urgent):
             local.is_urgent = event.is_urgent
         elif isinstance(event, Expel):
@@ -315,13 +318,15 @@ class MembershipEngine:
             self._peers.forget_leavers(view)
 
     def _attached(self, now: Instant, event: Attach) -> None:
-        promise = self._local.attached(event)
-        if promise is None:
+        answer = self._local.attached(event)
+        if answer is None:
             return
-        if event.id.coordinator == self.me.node:
-            self._proposer.promised_here(now, promise)
+        if event.id.coordinator != self.me.node:
+            self._local.send(event.id.coordinator, answer)
+        elif isinstance(answer, Promise):
+            self._proposer.promised_here(now, answer)
         else:
-            self._local.send(event.id.coordinator, promise)
+            self._proposer.refused(now, self.me.corrald(), answer)
 
     def _expel(self, member: NodeIncarnation) -> None:
         """Every member leaves the expelled member out of its next view, unless the quorum would be lost."""
@@ -352,6 +357,9 @@ class MembershipEngine:
             proposer.late.learn(now, message.outage_ms)
         elif isinstance(message, Reform):
             local.reform(peer, message)
+            local.announce_kept_out()
+        elif isinstance(message, KeptOut):
+            self._peers.keeps_out(peer.node, message.nodes)
         elif isinstance(message, Leaving):
             if message.incarnation == peer.incarnation:
                 self._peers.leaving[peer.node] = peer.incarnation

@@ -8,6 +8,7 @@ from corral.base.time import Instant
 from corral.base.view import QuorumRecord, View
 from corral.cman.events import Row
 from corral.cman.secondvote import SecondVote
+from corral.cman.wire import EXPLAINS, HANGING
 
 
 @final
@@ -27,6 +28,7 @@ class Peers:
         self.barred: dict[NodeId, Incarnation] = {}  # incarnations that must start again first
         self.expelled: dict[NodeId, Incarnation] = {}  # members that must be fenced, if the quorum can spare them
         self.fencing: frozenset[NodeId] = frozenset()  # nodes on which an agent works: they may stay, but not join
+        self.kept_out: dict[NodeId, frozenset[NodeId]] = {}  # the same, by the peer whose KeptOut names them (CMAN-26)
         self.stalled: dict[NodeId, Instant] = {}  # not chosen until then
 
     def linked(self, member: NodeIncarnation) -> bool:
@@ -34,6 +36,26 @@ class Peers:
             return True
         row = self.rows.get(member.node)
         return row is not None and row.incarnation == member.incarnation
+
+    @property
+    def all_explain(self) -> bool:
+        """True if all nodes with a link know KeptOut (Capability.KEPT_OUT). If only some followed it, they would want
+        another view than the rest, and one side would pass over the coordinator of the other."""
+        return all(row.flags & EXPLAINS for row in self.rows.values())
+
+    def is_worked_on(self, node: NodeId) -> bool:
+        """Returns whether a fence agent works on the node, as far as this node knows or a peer reports. The report of a
+        peer without a link or with a hanging state disk does not count, because that peer could not withdraw it."""
+        if node in self.fencing or not self.kept_out:
+            return node in self.fencing
+        rows = (self.rows.get(peer) for peer, nodes in self.kept_out.items() if node in nodes)
+        return any(row is not None and not row.flags & HANGING for row in rows) and self.all_explain
+
+    def keeps_out(self, peer: NodeId, nodes: tuple[NodeId, ...]) -> None:
+        """Replaces the report of that peer."""
+        self.kept_out.pop(peer, None)
+        if nodes:
+            self.kept_out[peer] = frozenset(nodes)
 
     def counted(self, record: QuorumRecord) -> QuorumRecord:
         """Returns the record by which this node counts votes now (CMAN-14)."""

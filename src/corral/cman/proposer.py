@@ -146,7 +146,7 @@ class Proposer:
         return max(self._wanted_at + timing.lull_ns, self._expected_at + timing.settle_ns)
 
     def _note_expected(self, now: Instant, target: WantedView | None) -> None:
-        if self._peers.fencing:
+        if self._peers.fencing or self._peers.kept_out:
             target = self._target(now, agents=False)
         members = target.members if target is not None and self._needed(target) else ()
         if members != self._expected:
@@ -239,7 +239,7 @@ class Proposer:
         attempt = ViewAttempt(ViewId(epoch, self._me.node), members, change)
         attempt.due = now + self._timing.phase_ns
         self.attempt = attempt
-        self._local.promise(attempt.id)
+        self._local.promise(attempt.id, members)
         self._send_others(attempt, Prepare(epoch, members))
 
     def _send_others(self, attempt: ViewAttempt, message: Message) -> None:

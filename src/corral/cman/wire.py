@@ -21,6 +21,7 @@ HANGING: Final = 16  # its state disk does not answer: no member while the other
 ANSWERS: Final = 32  # only in a NodeState: it answers a Probe, which version 0.1.0 does not know
 CHANGES: Final = 64  # knows the fields of the quorum record from `number` on, and the message Request
 PATIENT: Final = 128  # lets a coordinator wait up to `rejoin` for late members (Capability.LATE_MEMBERS)
+EXPLAINS: Final = 256  # sends and follows the message KeptOut (Capability.KEPT_OUT)
 
 # Reasons in a Nack, the refusal of a Prepare.
 PROMISED: Final = 1  # a higher epoch, which the Nack carries
@@ -162,9 +163,18 @@ class Request(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=11):
     record: QuorumRecord
 
 
-Message = Status | Prepare | Promise | Nack | Propose | Accept | Install | Reform | Leaving | Removed | Request
+class KeptOut(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=12):
+    """The sender lets none of these nodes join, because a fence agent works on them. This holds until its next KeptOut,
+    or the end of the session."""
+
+    nodes: tuple[NodeId, ...]
+
+
+Message = (
+    Status | Prepare | Promise | Nack | Propose | Accept | Install | Reform | Leaving | Removed | Request | KeptOut
+)
 MESSAGES: Final[Codec[Message]] = Codec(
-    [Status, Prepare, Promise, Nack, Propose, Accept, Install, Reform, Leaving, Removed, Request]
+    [Status, Prepare, Promise, Nack, Propose, Accept, Install, Reform, Leaving, Removed, Request, KeptOut]
 )
 
 

@@ -66,8 +66,8 @@ class Views:
             node.claim.record_changed()
         elif isinstance(event, StopServices):
             node.active = False
+            node.fencing.stop()  # FENCE-12: no agent begins after the promise, which the next line sends.
             node.recovery_driver.feed(Promised(event.id))
-            node.fencing.stop()
             node.claim.stop()
         elif isinstance(event, Installed):
             self._installed(event)

@@ -4,12 +4,12 @@ import pytest
 
 from corral.base.time import MILLISECOND, SECOND
 from tests.sim.replay import explained, seeds_of
-from tests.support.engines import cman_changes
+from tests.support.engines import cman_agents, cman_changes
 from tests.support.engines.cman_cluster import DETECT, TIMING, Cluster, Violation, run
 from tests.support.engines.notation import Story
 from tests.support.forms import sized
 from tests.support.plants import change_plants
-from tests.support.plants.cman_plants import PLANTS, Plant
+from tests.support.plants.cman_plants import AGENT_PLANTS, PLANTS, Plant
 from tests.support.plants.search import seeds_for
 
 # Seeds that failed once, with what they showed. The engines have changed since, so they are stories no more, but each
@@ -60,11 +60,26 @@ def test_no_invariant_is_violated_while_the_record_changes():
     assert changes > 20
 
 
+def test_no_invariant_is_violated_while_fence_agents_work():
+    agents = 0
+    for seed in seeds_of(sized(5, 30)):
+        with explained("cman.agents", seed):
+            agents += cman_agents.run(seed)["agents"]
+    assert agents > 5
+
+
+SIMULATIONS = {
+    **dict.fromkeys(PLANTS, ("cman", run)),
+    **dict.fromkeys(change_plants.PLANTS, ("cman.changes", cman_changes.run)),
+    **dict.fromkeys(AGENT_PLANTS, ("cman.agents", cman_agents.run)),
+}
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("plant", PLANTS + change_plants.PLANTS, ids=lambda plant: plant.plant.__name__)
+@pytest.mark.parametrize("plant", SIMULATIONS, ids=lambda plant: plant.plant.__name__)
 def test_planted_bug_is_caught(plant: Plant, monkeypatch: pytest.MonkeyPatch) -> None:
     plant.plant(monkeypatch.setattr)
-    name, body = ("cman", run) if plant in PLANTS else ("cman.changes", cman_changes.run)
+    name, body = SIMULATIONS[plant]
     for seed in seeds_for(name, plant.plant.__name__):
         try:
             body(seed, kinds=plant.kinds)

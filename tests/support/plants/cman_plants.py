@@ -12,6 +12,7 @@ from corral.base.ids import NO_VIEW
 from corral.cman import agreement, wire
 from corral.cman.heartbeat import HeartbeatEngine, HeartbeatLink
 from corral.cman.member import LocalMember
+from corral.cman.membership import MembershipEngine
 from corral.cman.proposer import Proposer
 from corral.cman.state import State
 
@@ -169,6 +170,35 @@ def trust_every_leaver(patch: Patch) -> None:
     patch(LocalMember, "leave", lambda self, now, lease_unused: right(self, now, lease_unused=True))
 
 
+def promise_beside_a_late_agent(patch: Patch) -> None:
+    """A member looks for agents only before it writes its promise."""
+    right = LocalMember.promise
+    patch(LocalMember, "promise", lambda self, view_id, members: right(self, view_id, ()))
+
+
+def refuse_without_a_reason(patch: Patch) -> None:
+    """No member tells the others which nodes it keeps out."""
+    patch(LocalMember, "announce_kept_out", lambda self: None)
+
+
+def ignore_a_reminder(patch: Patch) -> None:
+    """A coordinator that keeps a node out does not say so, and the others pass over it."""
+    right = MembershipEngine._received
+
+    def received(self: MembershipEngine, now: int, peer: Any, message: Any) -> None:
+        if isinstance(message, wire.Reform):
+            self._local.reform(peer, message)
+        else:
+            right(self, now, peer, message)
+
+    patch(MembershipEngine, "_received", received)
+
+
+def keep_out_for_ever(patch: Patch) -> None:
+    """A member does not report the end of its agent."""
+    patch(LocalMember, "fencing_changed", lambda self, nodes: setattr(self._peers, "fencing", nodes))
+
+
 class Plant(NamedTuple):
     """A bug, the number of the invariant that names it, and the faults that bring it out (all, when empty)."""
 
@@ -194,4 +224,10 @@ PLANTS = (
     Plant(never_retry, "CMAN-11"),
     Plant(mix_attachments, "CMAN-12"),
     Plant(forget_the_active_view, "CMAN-13", ("fault_crash", "fault_partition", "fault_ambush")),
+)
+AGENT_PLANTS = (
+    Plant(promise_beside_a_late_agent, "FENCE-12"),
+    Plant(refuse_without_a_reason, "CMAN-26"),
+    Plant(ignore_a_reminder, "CMAN-26"),
+    Plant(keep_out_for_ever, "CMAN-11"),
 )

@@ -1,0 +1,103 @@
+"""A fence agent of which only one member knows (CMAN-26). `cman_agents.py` has the simulation."""
+
+import pytest
+
+from corral.cman.events import Excluded, FencingNow, StopServices
+from corral.cman.wire import EXPLAINS, HANGING, KeptOut
+from tests.unit.cman.bench import TIMING, Bench
+
+LONG = 3 * TIMING.recover_ns
+
+
+class MixedBench(Bench):
+    def receive(self, node, sender, message):
+        if self.flags[node] & EXPLAINS or not isinstance(message, KeptOut):  # An earlier version drops it.
+            super().receive(node, sender, message)
+
+
+def with_agent(nodes, *fencers, old=()):
+    """All nodes but the last are a view, and the fencers know of an agent against the last."""
+    bench = MixedBench(nodes)
+    bench.start(*bench.nodes[:-1])
+    for node in old:
+        bench.flags[node] &= ~EXPLAINS
+    bench.link_all()
+    bench.sleep()
+    for node in fencers:
+        bench.step(node, FencingNow(frozenset({nodes})))
+    return bench
+
+
+def come_back(bench, span=LONG):
+    bench.start(bench.nodes[-1], incarnation=11)
+    bench.link_all()
+    bench.sleep(span)
+    return bench
+
+
+def serving(bench, node):
+    assert not bench[node].stopped
+    assert bench[node].view.quorate
+    return bench[node].view.nodes
+
+
+@pytest.mark.parametrize(("fencer", "stops"), [(1, 0), (2, 1), (3, 1)])
+def test_the_others_serve_until_the_agent_has_ended(fencer, stops):
+    bench = with_agent(4, fencer)
+    bench.take(fencer, StopServices)
+    come_back(bench)
+    assert [serving(bench, node) for node in (1, 2, 3)] == [(1, 2, 3)] * 3
+    assert len(bench.take(fencer, StopServices)) == stops, "one stop also ends a belief in the agent of a lost member"
+    bench.step(fencer, FencingNow(frozenset()))
+    bench.sleep(TIMING.patience_ns)
+    assert serving(bench, 1) == (1, 2, 3, 4)
+
+
+def test_an_agent_of_which_all_members_know_costs_no_report():
+    bench = come_back(with_agent(3, 1, 2))
+    for node in (1, 2):
+        bench.step(node, FencingNow(frozenset()))
+        assert not bench.sent(node, KeptOut)
+
+
+@pytest.mark.parametrize("lost", ["link", "session", "state disk"])
+def test_a_report_counts_only_while_its_sender_can_withdraw_it(lost):
+    bench = come_back(with_agent(3, 2))
+    assert bench[1]._peers.is_worked_on(3)
+    if lost == "link":
+        bench.unlink((1, 2))
+    elif lost == "session":
+        bench.peer_down(1, 2)
+    else:
+        bench.flags[2] |= HANGING
+        bench.tell_links()
+    assert not bench[1]._peers.is_worked_on(3)
+
+
+def test_a_new_session_repeats_the_report():
+    bench = come_back(with_agent(3, 2))
+    bench.peer_down(1, 2)
+    bench.link((1, 2))
+    assert bench[1]._peers.is_worked_on(3)
+
+
+def test_a_view_without_a_quorum_does_not_let_the_node_in():
+    bench = with_agent(5, 3)
+    bench.unlink(*bench.links)
+    bench.start(5, incarnation=11)
+    bench.link((1, 5))
+    bench.sleep(LONG)
+    assert bench[1].view.nodes == (1, 5)
+    bench.link_all()
+    bench.sleep(LONG)
+    assert serving(bench, 1) == (1, 2, 3, 4)
+
+
+@pytest.mark.parametrize("old", [1, 2, 4])
+@pytest.mark.parametrize("detects", [3, 5, 7, 9])
+def test_no_member_is_left_out_beside_an_earlier_version(old, detects):
+    bench = come_back(with_agent(5, 3, old=[old]), detects * TIMING.detect_ns + TIMING.heartbeat_ns)
+    bench.step(3, FencingNow(frozenset()))
+    bench.sleep(LONG)
+    assert not [node for node in bench.nodes if bench.take(node, Excluded)]
+    assert serving(bench, 1) == bench.nodes
