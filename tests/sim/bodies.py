@@ -128,6 +128,7 @@ def present_name(body: str) -> str:
 ENGINES: Final = {
     "engines.cman_cluster": _cman,
     "engines.cman_changes": _cman,
+    "engines.cman_agents": _cman,
     "engines.presence_cluster": _cman,
     "engines.recovery_cluster": _recovery,
     "engines.dlm_cluster": _dlm,

@@ -186,14 +186,22 @@ class LocalMember:
     def plausible(self, epoch: int) -> bool:
         return 0 <= epoch < min(EPOCH_MAX, self.state.promised.epoch + EPOCH_JUMP_MAX)
 
-    def waits(self, member: NodeIncarnation) -> bool:
-        """Returns whether this node answers WAIT to a view with this member."""
-        return self.would_suspend(member) or self.is_worked_on(member)
-
     def is_worked_on(self, member: NodeIncarnation) -> bool:
         """Returns whether this is a newcomer, and an agent that was started against an earlier incarnation would kill
-        it too. A view without a quorum has not let it in."""
-        return self._peers.is_worked_on(member.node) and (self.newest is None or member not in self.newest.members)
+        it too."""
+        return member.node in self._peers.fencing and self._is_newcomer(member)
+
+    def _is_newcomer(self, member: NodeIncarnation) -> bool:
+        return self.newest is None or member not in self.newest.members
+
+    def kept_out_by(self, members: tuple[NodeIncarnation, ...]) -> set[NodeId]:
+        """Returns the nodes for which another one of these members would refuse their view. The report of a node
+        outside that view does not count, because some of the members may have no link to it."""
+        reports = self._peers.kept_out
+        if not reports:
+            return set()
+        named = {node for member in members for node in reports.get(member.node, ())}
+        return {member.node for member in members if member.node in named and self._is_newcomer(member)}
 
     def fencing_changed(self, nodes: frozenset[NodeId]) -> None:
         self._peers.fencing = nodes
@@ -209,9 +217,12 @@ class LocalMember:
     def _announce(self, nodes: frozenset[NodeId]) -> None:
         if nodes != self._kept_out:
             self._kept_out = nodes
-            message = KeptOut(tuple(sorted(nodes)))
             for node in sorted(self._peers.sessions):
-                self.send(node, message)
+                self._send_kept_out(self._peers.sessions[node].peer)
+
+    def _send_kept_out(self, peer: MemberId) -> None:
+        """Sends at once. If it waited for the disk, an outdated report could reach a later session."""
+        self.out.send.append((peer, KeptOut(tuple(sorted(self._kept_out)))))
 
     def would_suspend(self, member: NodeIncarnation) -> bool:
         """Returns whether this node continues alone, and its lease would lapse in a view with `member`, which does not
@@ -254,7 +265,7 @@ class LocalMember:
         node = session.peer.node
         self.send_status(node, outage_ms)
         if self._kept_out:
-            self.send(node, KeptOut(tuple(sorted(self._kept_out))))
+            self._send_kept_out(session.peer)
         if self.leaving:
             self.send(node, Leaving(self.me.incarnation, self._lease_unused))
         view = self.view
@@ -267,7 +278,7 @@ class LocalMember:
             self.broken = True
 
     def links_changed(self, now: Instant, before: Row | None) -> None:
-        """Updates the probation of this node after a change of the links. `before`: the earlier row of this node."""
+        """Updates the probation and the report after a change of the links. `before`: the earlier row of this node."""
         rows = self._peers.rows
         mine = rows[self.me.node].up
         heard = frozenset(other for node in mine for other in rows[node].up) - {self.me.node}
@@ -275,6 +286,8 @@ class LocalMember:
             self._whole_since = now
         if self.on_probation and heard <= mine and self._is_needed(rows):
             self.on_probation = False
+        if self._kept_out and not self._peers.all_explain:
+            self._announce(frozenset())
 
     def _is_needed(self, rows: dict[NodeId, Row]) -> bool:
         """Returns whether the present nodes are a quorum, but the voting nodes are no quorum without this node. Several
@@ -306,7 +319,7 @@ class LocalMember:
         assert len(event.data) <= ATTACHMENT_MAX
         if event.id != self.state.promised or not self.willing:
             return None  # a newer promise will emit StopServices again
-        if any(self.is_worked_on(member) for member in self._promised_members) and self._peers.all_explain:
+        if any(map(self.is_worked_on, self._promised_members)) and self._peers.all_explain:
             self.announce_kept_out()
             return Nack(event.id.epoch, event.id, WAIT)  # FENCE-12: the agent began while the promise was written
         self._attachment = event.data
@@ -352,7 +365,9 @@ class LocalMember:
             return UNWILLING
         if any(member < proposer and not self.flags_of(member.node) & FORGOTTEN for member in prepare.members):
             return UNREACHABLE  # the member with the lower id should propose this view
-        if any(self.waits(member) for member in prepare.members):
+        if any(self.would_suspend(member) for member in prepare.members):
+            return WAIT
+        if any(map(self.is_worked_on, prepare.members)) or self.kept_out_by(prepare.members):
             return WAIT  # a promise would stop the agents, and each further attempt would stop them again
         view = self.view
         if view is None or not view.quorate or self.stopped or proposer in view.members:

@@ -18,6 +18,7 @@ CMAN-5   If a quorate view was installed, every quorate view with a higher epoch
 CMAN-9   A node without memory is not counted in any quorum, and gets memory from an installed quorate view only.
 CMAN-26  If all nodes have the flag EXPLAINS, a node that one member keeps out because of a fence agent does not prevent
          a view of the others, and no member is left out because of it.
+         The others still wait if their quorum needs that node.
 """
 
 from typing import Final, final

@@ -8,7 +8,7 @@ from corral.base.time import Instant
 from corral.base.view import QuorumRecord, View
 from corral.cman.events import Row
 from corral.cman.secondvote import SecondVote
-from corral.cman.wire import EXPLAINS, HANGING
+from corral.cman.wire import EXPLAINS
 
 
 @final
@@ -42,14 +42,6 @@ class Peers:
         """True if all nodes with a link know KeptOut (Capability.KEPT_OUT). If only some followed it, they would want
         another view than the rest, and one side would pass over the coordinator of the other."""
         return all(row.flags & EXPLAINS for row in self.rows.values())
-
-    def is_worked_on(self, node: NodeId) -> bool:
-        """Returns whether a fence agent works on the node, as far as this node knows or a peer reports. The report of a
-        peer without a link or with a hanging state disk does not count, because that peer could not withdraw it."""
-        if node in self.fencing or not self.kept_out:
-            return node in self.fencing
-        rows = (self.rows.get(peer) for peer, nodes in self.kept_out.items() if node in nodes)
-        return any(row is not None and not row.flags & HANGING for row in rows) and self.all_explain
 
     def keeps_out(self, peer: NodeId, nodes: tuple[NodeId, ...]) -> None:
         """Replaces the report of that peer."""

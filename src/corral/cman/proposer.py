@@ -120,7 +120,12 @@ class Proposer:
         newest = local.newest
         kept = frozenset() if newest is None else frozenset(m.node for m in newest.members if peers.linked(m))
         record = local.standing
-        return self._last_target.of(rows, record and peers.counted(record), kept)
+        while True:
+            target = self._last_target.of(rows, record and peers.counted(record), kept)
+            refused = local.kept_out_by(target.members) - {self._me.node} if agents and target else ()
+            if not refused:
+                return target
+            rows = {node: row for node, row in rows.items() if node not in refused}
 
     def _needed(self, target: WantedView) -> bool:
         view = self._local.view
@@ -175,6 +180,8 @@ class Proposer:
             if coordinator == self._me.node:
                 self._prepare_when_due(now, target)
                 break
+            if self._me.node in self._local.kept_out_by(target.members):
+                self._wanted_at = now  # The coordinator has a reason to wait.
             delay_ns = self._timing.rejoin_ns if self.late.may_delay(target) else 0
             due = max(self._starts(target) + delay_ns, self._local.progress_at) + self._timing.patience_ns
             if now < due:

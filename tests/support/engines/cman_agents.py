@@ -5,8 +5,11 @@ cannot be cancelled. Some begin while the member writes its promise of a view wi
 
 FENCE-12  no member accepts a view with a node on which its own agent works
 CMAN-26   after the faults, one long agent keeps its node out, and the other nodes serve meanwhile in the incarnations
-          that they had, with few changes of the view
+          that they had, with few changes of the view. If the fencer then loses links, a quorum of the others
+          still serves
 """
+
+from functools import partial
 
 from corral.base.time import FOREVER, MILLISECOND
 from corral.cman.events import Accepted, FencingNow, Installed, StopServices
@@ -83,10 +86,29 @@ class Cluster(cman_cluster.Cluster):
         wanted = tuple(node.node for node in nodes)
         return all(node.running and node.serving() and node.member.view.nodes == wanted for node in nodes)
 
-    def await_serving(self, nodes, what):
-        if not self.run_until(self.now + cman_cluster.LIVENESS_BOUND, lambda: self.serve_together(nodes)):
+    def await_serving(self, nodes, what, whole=True):
+        done = partial(self.serve_together, nodes) if whole else lambda: any(node.serving() for node in nodes)
+        if not self.run_until(self.now + cman_cluster.LIVENESS_BOUND, done):
             waits = "; ".join(f"{node.node}: {node.member.view} {node.member.waiting()}" for node in nodes)
             raise Violation(f"CMAN-26: the nodes do not serve {what}: {waits}")
+
+    def disturb(self, fencer, victim):
+        """The fencer loses sessions while its disk is slow, or links to other members."""
+        self.await_serving([node for node in self.nodes.values() if node is not victim], "beside the agent")
+        others = [node for node in self.nodes.values() if node not in (victim, fencer)]
+        some = [node.node for node in self.rng.sample(others, self.rng.randint(1, len(others)))]
+        if self.rng.random() < 0.5:
+            self.slow_disk = DETECT // 2
+            self.later(2 * DETECT, self.fault_loss_ends)
+            for node in sorted(fencer.sessions.keys() & some):
+                self.break_session(fencer.sessions[node], refused=False)
+            self.run_until(self.now + self.rng.randint(0, DETECT))
+            return
+        self.cut = {pair for node in some for pair in ((fencer.node, node), (node, fencer.node))}
+        self.run_until(self.now + 2 * DETECT)
+        if self.record.quorate({node.node for node in others}):
+            self.await_serving(others, "without the fencer's links", whole=False)
+        self.cut = set()
 
     def afterwards(self):
         """A node returns while an agent works on it. With five nodes, another one may fail or return with it."""
@@ -118,9 +140,11 @@ class Cluster(cman_cluster.Cluster):
 
         if failing:
             failing.start()
+        self.disturb(fencer, victim)
         if self.rng.random() < 0.5:
-            fencer.end_agent(victim.node)
-        else:
+            if fencer.running and fencer.agents:
+                fencer.end_agent(victim.node)
+        elif fencer.running:
             fencer.crash(zombies=False)
             self.await_serving([node for node in self.nodes.values() if node is not fencer], "without the fencer")
             fencer.start()

@@ -60,25 +60,55 @@ def test_an_agent_of_which_all_members_know_costs_no_report():
         assert not bench.sent(node, KeptOut)
 
 
-@pytest.mark.parametrize("lost", ["link", "session", "state disk"])
-def test_a_report_counts_only_while_its_sender_can_withdraw_it(lost):
+@pytest.mark.parametrize("cut", [(1,), (3,), (1, 2), (1, 2, 3)])
+def test_a_report_counts_only_for_a_view_with_its_sender(cut):
+    bench = come_back(with_agent(5, 4))
+    bench.unlink(*((4, node) for node in cut))
+    bench.sleep(LONG)
+    assert serving(bench, 1) == (1, 2, 3, 5)
+
+
+def test_a_sender_with_a_hanging_disk_keeps_no_node_out():
     bench = come_back(with_agent(3, 2))
-    assert bench[1]._peers.is_worked_on(3)
-    if lost == "link":
-        bench.unlink((1, 2))
-    elif lost == "session":
-        bench.peer_down(1, 2)
-    else:
-        bench.flags[2] |= HANGING
-        bench.tell_links()
-    assert not bench[1]._peers.is_worked_on(3)
+    bench.flags[2] |= HANGING
+    bench.tell_links()
+    bench.sleep(LONG)
+    assert serving(bench, 1) == (1, 3)
 
 
-def test_a_new_session_repeats_the_report():
+def test_a_report_and_its_withdrawal_do_not_wait_for_the_disk():
+    bench = come_back(with_agent(3, 2))
+    bench[2].step(bench.now, FencingNow(frozenset()))
+    assert [message for _, message in bench[2].ready().send] == [KeptOut(())] * 2
+
+
+def test_a_report_ends_with_its_session_and_the_next_one_repeats_it():
     bench = come_back(with_agent(3, 2))
     bench.peer_down(1, 2)
+    assert not bench[1]._peers.kept_out
     bench.link((1, 2))
-    assert bench[1]._peers.is_worked_on(3)
+    assert bench[1]._peers.kept_out == {2: {3}}
+
+
+def test_the_node_that_is_kept_out_passes_over_no_coordinator():
+    bench = come_back(with_agent(3, 2), TIMING.recover_ns)
+    assert not bench[3]._peers.stalled
+
+
+@pytest.mark.parametrize(("linked", "reports"), [(2, {3: {6}}), (3, {})])
+def test_only_the_sender_ends_a_report_because_of_an_earlier_version(linked, reports):
+    bench = MixedBench(6)
+    bench.start(1, 2, 3, 4)
+    bench.link_all()
+    bench.sleep(LONG)
+    bench.step(3, FencingNow(frozenset({6})))
+    come_back(bench)
+    bench.start(5)
+    bench.flags[5] &= ~EXPLAINS
+    bench.link((5, linked))
+    bench.sleep(LONG)
+    assert [bench[node]._peers.kept_out for node in (1, 2)] == [reports] * 2
+    assert bench[2].stopped == (not reports)
 
 
 def test_a_view_without_a_quorum_does_not_let_the_node_in():
