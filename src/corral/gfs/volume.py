@@ -157,6 +157,7 @@ class Volume:
         self.size_glock = self.locks.table.get(NONDISK, NONDISK_SIZE)
         self.system: dict[bytes, tuple[int, int]] = {}  # name in the master directory -> (formal, number)
         self.kept: list[Inode] = []  # system files that are held in EX until the unmount
+        self.will_keep = 0  # the number of the one that is being locked and read for that
         self.freeing: dict[Any, None] = {}  # tasks that free inodes in the background, the oldest first
         self.waiting_for_freed = 0  # the calls of `wait_freed` under way
         self.freed_elsewhere_by: Instant = 0  # Other nodes probably free the files that were removed here by then.
@@ -568,7 +569,11 @@ class Volume:
 
     async def keep_system(self, name: bytes) -> Inode:
         """Returns a file of the master directory, loaded and held in EX until the unmount."""
-        inode = await self.hold_system(name, EX)
+        self.will_keep = self.system.get(name, (0, 0))[1]
+        try:
+            inode = await self.hold_system(name, EX)
+        finally:
+            self.will_keep = 0
         self.kept.append(inode)
         return inode
 

@@ -54,24 +54,26 @@ class ScrubPeers:
         if self._news is not None and not self._news.done():
             self._news.set_result(None)
 
-    async def _wait(self, progress: Progress, cause: Callable[[], str]) -> None:
+    async def _wait(self, progress: Progress, cause: str, refuse: Callable[[], None]) -> None:
+        """Waits for news, or for NOTICE_AFTER."""
         world = self._holder.volume.world
-        self._news = world.future()
-        timer = world.call_at(world.now() + NOTICE_AFTER, lambda: setattr(progress, "waits_for", cause()))
+        self._news, notice_at = world.future(), world.now() + NOTICE_AFTER
+        timer = world.call_at(notice_at, self._wake)
         try:
             await self._news
         finally:
             timer.cancel()
-            progress.waits_for = ""
+        progress.waits_for = cause if world.now() >= notice_at else ""
+        refuse()
 
     async def check_held(
-        self, parts: Sequence[Part], progress: Progress, /, *, rewrite: bool
+        self, parts: Sequence[Part], progress: Progress, refuse: Callable[[], None], /, *, rewrite: bool
     ) -> list[list[Outcome | None]]:
-        """Only one call may run at a time. A mount that does not answer is evicted like any that hangs. A new round
+        """Only one call may run at a time. It waits for a silent mount until `refuse` raises an error. A new round
         drops the messages under way, so the question is then sent again."""
         while True:
             if (round := self._round) is None:
-                await self._wait(progress, lambda: "the end of a recovery")
+                await self._wait(progress, "the end of a recovery", refuse)
                 continue
             others = {member for member in round.member_ids if member != self._me}
             if not others <= self._supporting:
@@ -84,7 +86,7 @@ class ScrubPeers:
             for member in asked:
                 self._send(member, CODEC.encode(CheckHeld(self._number, list(parts), rewrite)))
             while self._round is round and (silent := [one.node for one in asked if one not in self._answers]):
-                await self._wait(progress, lambda: f"the answer of {name_nodes(silent)}")
+                await self._wait(progress, f"the answer of {name_nodes(silent)}", refuse)
             if self._round is round:
                 return [self._answers[member] for member in asked if len(self._answers[member]) == len(parts)]
 

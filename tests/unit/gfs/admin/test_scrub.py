@@ -2,6 +2,7 @@
 
 import errno
 from collections.abc import Callable
+from functools import partial
 from random import Random
 from typing import Any
 
@@ -12,16 +13,16 @@ from corral.api.scrubs import LastScrub, Progress, ScrubOptions
 from corral.base.time import SECOND
 from corral.gfs.admin.scrub import holder, run, survey
 from corral.gfs.admin.scrub.holder import Holder
-from corral.gfs.admin.scrub.parts import Part
+from corral.gfs.admin.scrub.parts import SYSTEM, Part
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.format import BLOCK
-from corral.gfs.locking.glock import EX, TRY
+from corral.gfs.locking.glock import EX, INODE, TRY
 from tests.support.engines.gfs import scrubs
 from tests.support.engines.gfs.scrubs import FAST, Post, scrub
 from tests.support.forms import sized
 from tests.support.gfs.mounted import Mounted
 from tests.support.plants.beside import caught_by
-from tests.unit.gfs.pair import ME, O_RDWR, Pair
+from tests.unit.gfs.pair import ME, O_RDWR, Pair, until
 
 ODD = "a\nb\x1b[2J"
 WALKED = (
@@ -276,6 +277,45 @@ def test_the_holder_finds_and_mends_a_lost_write() -> None:
     assert pair.state(ino) == EX
     assert pair.run(pair.one.scrubs.last()).rewritten == 1
     assert pair.read(pair.two, ino) == b"y" * 9 * BLOCK
+
+
+def test_a_mount_answers_while_it_takes_a_system_file_for_good() -> None:
+    """A new mount does that just after its first round, at whose end a scrub asks it."""
+    pair = Pair()
+    volume, world = pair.one.volume, pair.world
+    ask = partial(pair.one.scrubs.holder.check_held, [Part(SYSTEM, volume.system[b"inum"][1])], rewrite=True)
+    glock = volume.locks.table.get(INODE, volume.system[b"inum"][1])
+    taking = world.spawn(volume.keep_system(b"inum"), "keep")
+    while not glock.holders:
+        world.step()
+    assert not taking.done()
+    assert pair.run(ask()) == [None]
+    pair.run(until(taking))
+    (outcome,) = pair.run(ask())
+    assert (outcome.blocks, outcome.faults) == (1, {})
+
+
+@pytest.mark.interpreted
+def test_a_rewrite_does_not_wait_for_the_file_of_another_slot() -> None:
+    """The fault was found before the mount of that slot began."""
+    pair = Pair()
+    part = Part(SYSTEM, pair.one.volume.system[b"statfs_change1"][1])
+    assert pair.run(pair.one.scrubs.holder._rewrite(part)) is None
+
+
+def test_a_scrub_that_waits_for_a_silent_mount_ends_with_its_command() -> None:
+    pair = Pair()
+    post = Post(pair.cluster)
+    post.finish()
+    silent = post.peers[pair.cluster.nodes[1].member]
+    silent.close()
+    handle = pair.run(pair.one.opendir(ROOT, 0, ME)).handle
+    pair.one.scrub(handle, FAST)
+    pair.run(pair.world.sleep_until(pair.world.now() + 3 * SECOND))
+    assert pair.one.scrub(handle, FAST).waits_for.startswith("the answer of node ")
+    pair.run(pair.one.releasedir(ROOT, handle))
+    pair.run(pair.world.sleep_until(pair.world.now() + 3 * SECOND))
+    assert found(pair.run(scrub(pair.two))) == []
 
 
 def test_an_earlier_version_keeps_its_file_and_the_finding_is_not_confirmed() -> None:

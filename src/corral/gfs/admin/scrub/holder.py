@@ -20,11 +20,12 @@ from corral.gfs.disk.format import BlockDamaged
 from corral.gfs.disk.meta import Meta
 from corral.gfs.disk.rgrp import Rgrp
 from corral.gfs.disk.superblock import MountRefused, parse
-from corral.gfs.locking.glock import EX, PATIENT, SH, TRY, UN, Glock
+from corral.gfs.locking.glock import EX, INODE, PATIENT, SH, TRY, UN, Glock
 from corral.gfs.space.quota.table import Table
 from corral.gfs.volume import Volume
 
 REWRITES: Final = fmt.HEIGHT_MAX + 1  # A bad block hides the blocks below it, so each level needs a pass.
+KEPT_BY_SLOTS: Final = (b"statfs_change", b"inum_range")
 
 
 async def check_superblock(volume: Volume, number: int) -> None:
@@ -86,6 +87,8 @@ class Holder:
         """Checks a part under its glock, which it requests with `flags`. Returns None if that has failed."""
         volume = self.volume
         volume.refuse()
+        if part.lock == (INODE, volume.will_keep):
+            return None  # A request would wait behind a hold that never ends.
         glock = volume.locks.table.get(*part.lock)
         was_unused = glock.state == UN
         try:
@@ -101,7 +104,7 @@ class Holder:
                 volume.locks.discard_idle(glock)
         if is_known and rewrite and not volume.options.read_only:
             with await volume.changes.enter():
-                return await self._rewrite(part)
+                return await self._rewrite(part) or outcome
         return outcome
 
     def _is_kept(self, glock: Glock) -> bool:
@@ -171,12 +174,15 @@ class Holder:
                 metas += [*cached.directory.leaves.values(), *(one for one in cached.directory.tables if one.pointers)]
         return {meta.number: meta for meta in metas if not meta.freed}
 
-    async def _rewrite(self, part: Part) -> Outcome:
-        """Writes the bad blocks that are in memory, and reads them again. The caller has passed the gate."""
+    async def _rewrite(self, part: Part) -> Outcome | None:
+        """Writes the bad blocks that are in memory, and reads them again. The caller has passed the gate. Returns None
+        if a new mount has taken the file of its slot meanwhile, which it never gives up."""
         volume = self.volume
         glock = volume.locks.table.get(*part.lock)
         written: dict[int, str] = {}
-        await self._hold(glock, EX)
+        of_slots = (number for name, (_, number) in volume.system.items() if name.startswith(KEPT_BY_SLOTS))
+        if not await self._hold(glock, EX, TRY | PATIENT if part.number in of_slots else 0):
+            return None
         try:
             outcome = await self._judge(part, glock)
             for _ in range(REWRITES):

@@ -31,10 +31,10 @@ class Peers(Protocol):
     """The other mounts of the filesystem."""
 
     async def check_held(
-        self, parts: Sequence[Part], progress: Progress, /, *, rewrite: bool
+        self, parts: Sequence[Part], progress: Progress, refuse: Callable[[], None], /, *, rewrite: bool
     ) -> list[list[Outcome | None]]:
         """Returns the result of `Holder.check_held` on each other mount that supports scrubs. It sets `waits_for` and
-        `older` of the progress. Raises OSError."""
+        `older` of the progress, and calls `refuse` during a long wait. Raises OSError."""
 
 
 @final
@@ -67,11 +67,14 @@ class Survey:
         self._next_at = max(self._next_at + blocks * SECOND // self._rate, world.now())
         while True:
             await world.sleep_until(min(self._next_at, world.now() + POLL))
-            self.volume.refuse()
-            if self._is_interrupted():
-                raise OSError(EINTR, "its command has ended")
+            self._refuse()
             if world.now() >= self._next_at:
                 return
+
+    def _refuse(self) -> None:
+        self.volume.refuse()
+        if self._is_interrupted():
+            raise OSError(EINTR, "its command has ended")
 
     async def check(self, parts: Sequence[Part]) -> list[tuple[Outcome, bool]]:
         """Returns the outcome for each part, and whether it is certain. Raises OSError."""
@@ -120,7 +123,7 @@ class Survey:
     async def _ask_holders(self, parts: Sequence[Part]) -> list[Outcome | None]:
         answers = [await self._holder.check_held(parts, rewrite=self.rewrite)]
         if self._peers is not None:
-            answers += await self._peers.check_held(parts, self._progress, rewrite=self.rewrite)
+            answers += await self._peers.check_held(parts, self._progress, self._refuse, rewrite=self.rewrite)
         await self.spend(sum(outcome.blocks for answer in answers for outcome in answer if outcome is not None))
         return [_merge([outcome for outcome in each if outcome is not None]) for each in zip(*answers, strict=True)]
 
