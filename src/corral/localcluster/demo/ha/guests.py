@@ -36,7 +36,7 @@ DOMAIN: Final = """\
     <type arch='x86_64'>hvm</type>
     <kernel>{place}/kernel</kernel>
     <initrd>{place}/{initramfs}</initrd>
-    <cmdline>quiet panic=-1 no_timer_check address={address}</cmdline>
+    <cmdline>{options} address={address}</cmdline>
   </os>
   <features><acpi/></features>
   <devices>{disks}
@@ -85,7 +85,7 @@ class Guest:
         xml = DOMAIN.format(
             kind="kvm" if kvm_works(kernel) else "qemu", name=escape(self.name), place=place, initramfs=INITRAMFS,
             address=self.address, disks=disks, watcher=WATCHER_PORT, port=WATCHER_PORT + self._number,
-            serial=self._serial,
+            serial=self._serial, options=guest.KERNEL_OPTIONS,
         )  # fmt: skip
         self._define(node, xml)
 

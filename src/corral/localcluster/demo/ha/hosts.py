@@ -68,11 +68,12 @@ def isolate_process() -> None:
 
 
 def until(what: str, found: Callable[[], T | None], seconds: float = WAIT_SECONDS) -> T:
-    deadline = time.monotonic() + seconds
+    """The pauses grow to a second, because a look at the cluster makes all its processes report."""
+    began = time.monotonic()
     while not (result := found()):
-        if time.monotonic() > deadline:
+        if (waited := time.monotonic() - began) > seconds:
             raise Failed(f"after {seconds:g} s the demo still waits for {what}")
-        time.sleep(0.25)
+        time.sleep(min(0.25 + waited / 4, 1))
     return result
 
 

@@ -61,7 +61,7 @@ class ReplicaDemo(GuestDemo):
 
         self._replicated, since = self._guest.reports.flushed(), time.time()
         until("a scheduled transfer", found)
-        self._row(f"a new point from host {node}", f"after {time.time() - since:.1f} s")
+        self._row(f"a new point from host {node}", f"after {time.time() - since:.0f} s")
 
     def _migrate(self) -> None:
         rule = f"--every={EVERY_MIN}s", "--keep=last=1"

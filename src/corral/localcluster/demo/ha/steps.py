@@ -75,7 +75,7 @@ class HaDemo:
         self._hosts.kill(1)
         for guest in guests:
             node = self._hosts.wait_for(guest.name, "running", not_on=1).node
-            self._row(f"{guest.name} runs on host {node}", f"{time.monotonic() - began:.1f} s after the kill")
+            self._row(f"{guest.name} runs on host {node}", f"{time.monotonic() - began:.0f} s after the kill")
         for guest in guests:
             guest.wait_booted()
             self._row(f"flushed by {guest.name}, and found", f"{guest.check_blocks()} blocks")
@@ -96,7 +96,7 @@ class HaDemo:
                 f"the old {guest.name} should have run until its host halted it, but ended after {last - began:.0f} s"
             )
         self._row(f"{guest.name} last seen on host {old}", f"{last - began:.1f} s after the isolation")
-        self._row(f"{guest.name} runs on host {node}", f"{started - began:.1f} s after the isolation")
+        self._row(f"{guest.name} runs on host {node}", f"{started - began:.0f} s after the isolation")
         self._hosts.bring_back(old)
 
     def _drain(self, guest: Guest) -> None:

@@ -27,6 +27,8 @@ from corral.localcluster.demo.vm.parts import Parts, read_module
 BLOCK_SIZE: Final = 256 << 10
 BLOCKS: Final = 8192  # of the guest's disk; with its pauses the guest needs more than 13 minutes to fill it
 LINE_SIZE: Final = 512
+# The last four options halve the time of an emulated boot. The guest runs only the program below.
+KERNEL_OPTIONS: Final = "quiet panic=-1 no_timer_check acpi=noirq cryptomgr.notests mitigations=off nokaslr"
 
 INIT: Final = f"""#!/bin/busybox sh
 /bin/busybox --install -s /bin

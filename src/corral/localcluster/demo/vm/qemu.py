@@ -17,7 +17,7 @@ from typing import Any, BinaryIO, Final, final
 
 from corral.base.ids import NodeId
 from corral.localcluster.demo.checks import Failed
-from corral.localcluster.demo.vm.guest import Reports
+from corral.localcluster.demo.vm.guest import KERNEL_OPTIONS, Reports
 from corral.localcluster.demo.vm.parts import QEMU
 from corral.mount import processes
 
@@ -78,7 +78,7 @@ class Qemu:
         argv = [
             QEMU, "-nodefaults", "-no-user-config", "-no-reboot", "-display", "none", "-m", "160M",
             *(["-accel", "kvm"] if kvm_works(kernel) else []), "-accel", "tcg",
-            "-kernel", str(kernel), "-initrd", INITRAMFS, "-append", "console=ttyS0 quiet panic=-1 no_timer_check",
+            "-kernel", str(kernel), "-initrd", INITRAMFS, "-append", f"console=ttyS0 {KERNEL_OPTIONS}",
             "-drive", f"if=none,id=disk,{drive},werror=report,rerror=report", "-device", "virtio-blk-pci,drive=disk",
             "-chardev", f"file,id=console,path={self._log.name},append=on", "-serial", "chardev:console",
             "-serial", "stdio", "-qmp", f"unix:{monitor_name(node)}",
