@@ -28,7 +28,8 @@ def _environment() -> dict[str, str]:
     """Returns the environment of a build. It names the cache, because debhelper changes the home directory."""
     cache = {"CCACHE_DIR": str(Path.home() / ".cache/ccache"), "CCACHE_NOHASHDIR": "1"}
     packing = {"DEB_BUILD_OPTIONS": "noautodbgsym", "DPKG_DEB_COMPRESSOR_LEVEL": "1"}
-    return cache | packing | os.environ | {"PATH": f"/usr/lib/ccache:{os.environ['PATH']}"}
+    tools = {"PIP_COMPILE": "0"}  # A build imports a small part of the packages that pip installs for it.
+    return cache | packing | tools | os.environ | {"PATH": f"/usr/lib/ccache:{os.environ['PATH']}"}
 
 
 def _files(*places: str) -> list[str]:
