@@ -352,6 +352,14 @@ class Probation(WaitCause, frozen=True, tag="probation"):
         )
 
 
+class KeptOut(WaitCause, frozen=True, tag="kept_out"):
+    nodes: tuple[NodeId, ...]
+
+    def phrase(self, label: Label = str) -> str:
+        reporters = f"node{'s' * (len(self.nodes) > 1)} {', '.join(map(label, self.nodes))}"
+        return f"the end of a fence agent that still works on this node, as reported by {reporters}"
+
+
 class NoQuorum(WaitCause, frozen=True, tag="quorum"):
     """The numbers are votes. Unless `weighted` is set, each node has one. `tie_breaker` is a node, or 0."""
 
@@ -422,7 +430,7 @@ class RecoveryPending(WaitCause, frozen=True, tag="recovery"):
 AnyCause = (
     Unknown | FenceCause | ParticipantCause | Several | ProviderTrouble | FirstView | NoQuorum | NewVoters | OtherVote
     | GuardPending | NoLease | RecoveryPending | NoConnection | NoHeartbeats | NoAnswer | NoState | NotReported
-    | RemovedNode | Probation | LateMembers
+    | RemovedNode | Probation | LateMembers | KeptOut
 )  # fmt: skip
 CAUSES: Final[tuple[type[WaitCause], ...]] = get_args(AnyCause)
 

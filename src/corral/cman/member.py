@@ -27,6 +27,7 @@ from corral.cman.events import (
     Row,
     StopServices,
 )
+from corral.cman.keptout import KeptOutNodes
 from corral.cman.peers import Peers
 from corral.cman.state import State
 from corral.cman.target import is_well, target_of
@@ -55,7 +56,6 @@ from corral.cman.wire import (
     Forgotten,
     Install,
     InstalledView,
-    KeptOut,
     Leaving,
     Message,
     Nack,
@@ -92,6 +92,7 @@ class LocalMember:
         self.ended = False  # has left, or is outdated
         self.on_probation = state.excluded  # after an exclusion: until its links were up for `recover`, or it is needed
         self.is_urgent = False  # It loses its mounts unless it gets a quorum soon.
+        self.kept_out: Final = KeptOutNodes(peers, self._is_newcomer, self._send_at_once)
         self._timing: Final = timing
         self._peers: Final = peers
         self._stateful: Final = stateful or state.record is None  # a lost memory included the list of participants
@@ -99,7 +100,6 @@ class LocalMember:
         self._first_epoch = EPOCH_MAX  # of the first promise of this incarnation
         self._held_elsewhere = NO_VIEW  # a quorate view that a peer has accepted, whose record was not newer than ours
         self._promised_members: tuple[NodeIncarnation, ...] = ()
-        self._kept_out: frozenset[NodeId] = frozenset()  # as the peers were told
         self._attachment = b""
         self._left_cleanly = False
         self._lease_unused = False
@@ -160,6 +160,9 @@ class LocalMember:
         if session is not None:
             self.out.then_send.append((session.peer, message))
 
+    def _send_at_once(self, peer: MemberId, message: Message) -> None:
+        self.out.send.append((peer, message))
+
     def send_status(self, node: NodeId, outage_ms: int = 0) -> None:
         state = self.state
         known, since = state.known.get(node, 0), state.since.get(node, 0)
@@ -186,43 +189,8 @@ class LocalMember:
     def plausible(self, epoch: int) -> bool:
         return 0 <= epoch < min(EPOCH_MAX, self.state.promised.epoch + EPOCH_JUMP_MAX)
 
-    def is_worked_on(self, member: NodeIncarnation) -> bool:
-        """Returns whether this is a newcomer, and an agent that was started against an earlier incarnation would kill
-        it too."""
-        return member.node in self._peers.fencing and self._is_newcomer(member)
-
     def _is_newcomer(self, member: NodeIncarnation) -> bool:
         return self.newest is None or member not in self.newest.members
-
-    def kept_out_by(self, members: tuple[NodeIncarnation, ...]) -> set[NodeId]:
-        """Returns the nodes for which another one of these members would refuse their view. The report of a node
-        outside that view does not count, because some of the members may have no link to it."""
-        reports = self._peers.kept_out
-        if not reports:
-            return set()
-        named = {node for member in members for node in reports.get(member.node, ())}
-        return {member.node for member in members if member.node in named and self._is_newcomer(member)}
-
-    def fencing_changed(self, nodes: frozenset[NodeId]) -> None:
-        self._peers.fencing = nodes
-        self._announce(self._kept_out & nodes)
-
-    def announce_kept_out(self) -> None:
-        """Decides CMAN-26. A peer wants another view, and may not know of the agents. It would stop for that view again
-        and again, or pass over this node as a coordinator without progress. This node names only what its own fencing
-        knows, so that no two nodes keep each other's report alive."""
-        if self._peers.all_explain:
-            self._announce(self._peers.fencing.intersection(self._peers.rows))
-
-    def _announce(self, nodes: frozenset[NodeId]) -> None:
-        if nodes != self._kept_out:
-            self._kept_out = nodes
-            for node in sorted(self._peers.sessions):
-                self._send_kept_out(self._peers.sessions[node].peer)
-
-    def _send_kept_out(self, peer: MemberId) -> None:
-        """Sends at once. If it waited for the disk, an outdated report could reach a later session."""
-        self.out.send.append((peer, KeptOut(tuple(sorted(self._kept_out)))))
 
     def would_suspend(self, member: NodeIncarnation) -> bool:
         """Returns whether this node continues alone, and its lease would lapse in a view with `member`, which does not
@@ -264,8 +232,7 @@ class LocalMember:
         """Sends what the peer may have missed without a session."""
         node = session.peer.node
         self.send_status(node, outage_ms)
-        if self._kept_out:
-            self._send_kept_out(session.peer)
+        self.kept_out.introduce(session.peer)
         if self.leaving:
             self.send(node, Leaving(self.me.incarnation, self._lease_unused))
         view = self.view
@@ -273,7 +240,7 @@ class LocalMember:
             self.send(node, Install(view.id))  # the first one may have been lost with the old session
 
     def session_lost(self, peer: MemberId) -> None:
-        self._peers.keeps_out(peer.node, ())
+        self.kept_out.reported(peer.node, ())
         if self.view is not None and self.view.incarnation_of(peer.node) == peer.incarnation:
             self.broken = True
 
@@ -286,8 +253,7 @@ class LocalMember:
             self._whole_since = now
         if self.on_probation and heard <= mine and self._is_needed(rows):
             self.on_probation = False
-        if self._kept_out and not self._peers.all_explain:
-            self._announce(frozenset())
+        self.kept_out.links_changed()
 
     def _is_needed(self, rows: dict[NodeId, Row]) -> bool:
         """Returns whether the present nodes are a quorum, but the voting nodes are no quorum without this node. Several
@@ -319,8 +285,8 @@ class LocalMember:
         assert len(event.data) <= ATTACHMENT_MAX
         if event.id != self.state.promised or not self.willing:
             return None  # a newer promise will emit StopServices again
-        if any(map(self.is_worked_on, self._promised_members)) and self._peers.all_explain:
-            self.announce_kept_out()
+        if any(map(self.kept_out.is_refused_here, self._promised_members)) and self.kept_out.all_explain:
+            self.kept_out.explain()
             return Nack(event.id.epoch, event.id, WAIT)  # FENCE-12: the agent began while the promise was written
         self._attachment = event.data
         return self._own_promise(event.id.epoch)
@@ -345,7 +311,7 @@ class LocalMember:
         if reason == OUTDATED or (reason == UNWILLING and self.willing):
             self.send_status(peer.node)
         if reason == WAIT:
-            self.announce_kept_out()
+            self.kept_out.explain()
         if reason:
             self.send(peer.node, Nack(prepare.epoch, self.state.promised, reason))
             return
@@ -367,7 +333,7 @@ class LocalMember:
             return UNREACHABLE  # the member with the lower id should propose this view
         if any(self.would_suspend(member) for member in prepare.members):
             return WAIT
-        if any(map(self.is_worked_on, prepare.members)) or self.kept_out_by(prepare.members):
+        if any(map(self.kept_out.is_refused_here, prepare.members)) or self.kept_out.refused_by(prepare.members):
             return WAIT  # a promise would stop the agents, and each further attempt would stop them again
         view = self.view
         if view is None or not view.quorate or self.stopped or proposer in view.members:

@@ -16,9 +16,6 @@ CMAN-3   A node accepts only what it promised: promised == (epoch, coordinator) 
 CMAN-5   If a quorate view was installed, every quorate view with a higher epoch has a member that accepted it. So an
          incarnation that an installed quorate view leaves out is in no later one.
 CMAN-9   A node without memory is not counted in any quorum, and gets memory from an installed quorate view only.
-CMAN-26  If all nodes have the flag EXPLAINS, a node that one member keeps out because of a fence agent does not prevent
-         a view of the others, and no member is left out because of it.
-         The others still wait if their quorum needs that node.
 """
 
 from typing import Final, final
@@ -134,7 +131,7 @@ class MembershipEngine:
         elif isinstance(event, KnownElsewhere):
             local.outdated(event.known)
         elif isinstance(event, FencingNow):
-            local.fencing_changed(event.nodes)
+            local.kept_out.fencing_changed(event.nodes)
         elif isinstance(event, Urgent):
             local.is_urgent = event.is_urgent
         elif isinstance(event, Expel):
@@ -229,6 +226,13 @@ class MembershipEngine:
     def late_members(self) -> tuple[tuple[NodeId, ...], Nanoseconds]:
         """Returns the members for which the first quorum after an outage waits, and how much longer it does that."""
         return self._proposer.late.nodes, self._proposer.late.left_ns
+
+    def kept_out_by(self) -> tuple[NodeId, ...]:
+        """Returns the peers that keep this node out of a possible quorum, because of a fence agent."""
+        wanted, record = self._proposer.wanted, self._local.standing
+        if record is None or not record.quorate(frozenset(member.node for member in wanted)):
+            return ()
+        return self._local.kept_out.refusing(self.me, wanted)
 
     def can_spare(self, member: NodeIncarnation) -> bool:
         """Returns whether the other members of this quorate view are a quorum, without the members that are already
@@ -358,9 +362,9 @@ class MembershipEngine:
             proposer.late.learn(now, message.outage_ms)
         elif isinstance(message, Reform):
             local.reform(peer, message)
-            local.announce_kept_out()
+            local.kept_out.explain()
         elif isinstance(message, KeptOut):
-            self._peers.keeps_out(peer.node, message.nodes)
+            local.kept_out.reported(peer.node, message.nodes)
         elif isinstance(message, Leaving):
             if message.incarnation == peer.incarnation:
                 self._peers.leaving[peer.node] = peer.incarnation

@@ -8,7 +8,6 @@ from corral.base.time import Instant
 from corral.base.view import QuorumRecord, View
 from corral.cman.events import Row
 from corral.cman.secondvote import SecondVote
-from corral.cman.wire import EXPLAINS
 
 
 @final
@@ -27,8 +26,6 @@ class Peers:
         self.leaving: dict[NodeId, Incarnation] = {}  # others that asked to be left out
         self.barred: dict[NodeId, Incarnation] = {}  # incarnations that must start again first
         self.expelled: dict[NodeId, Incarnation] = {}  # members that must be fenced, if the quorum can spare them
-        self.fencing: frozenset[NodeId] = frozenset()  # nodes on which an agent works: they may stay, but not join
-        self.kept_out: dict[NodeId, frozenset[NodeId]] = {}  # the same, by the peer whose KeptOut names them (CMAN-26)
         self.stalled: dict[NodeId, Instant] = {}  # not chosen until then
 
     def linked(self, member: NodeIncarnation) -> bool:
@@ -36,18 +33,6 @@ class Peers:
             return True
         row = self.rows.get(member.node)
         return row is not None and row.incarnation == member.incarnation
-
-    @property
-    def all_explain(self) -> bool:
-        """True if all nodes with a link know KeptOut (Capability.KEPT_OUT). If only some followed it, they would want
-        another view than the rest, and one side would pass over the coordinator of the other."""
-        return all(row.flags & EXPLAINS for row in self.rows.values())
-
-    def keeps_out(self, peer: NodeId, nodes: tuple[NodeId, ...]) -> None:
-        """Replaces the report of that peer."""
-        self.kept_out.pop(peer, None)
-        if nodes:
-            self.kept_out[peer] = frozenset(nodes)
 
     def counted(self, record: QuorumRecord) -> QuorumRecord:
         """Returns the record by which this node counts votes now (CMAN-14)."""

@@ -114,7 +114,7 @@ class Proposer:
             for node, row in peers.rows.items()
             if node in mine.up
             and self._eligible(now, node, row)
-            and not (agents and local.is_worked_on(NodeIncarnation(node, row.incarnation)))
+            and not (agents and local.kept_out.is_refused_here(NodeIncarnation(node, row.incarnation)))
         }
         rows[self._me.node] = Row(self._me.incarnation, mine.up, local.flags | (mine.flags & QUIET))
         newest = local.newest
@@ -122,7 +122,7 @@ class Proposer:
         record = local.standing
         while True:
             target = self._last_target.of(rows, record and peers.counted(record), kept)
-            refused = local.kept_out_by(target.members) - {self._me.node} if agents and target else ()
+            refused = local.kept_out.refused_by(target.members) - {self._me.node} if agents and target else ()
             if not refused:
                 return target
             rows = {node: row for node, row in rows.items() if node not in refused}
@@ -151,7 +151,7 @@ class Proposer:
         return max(self._wanted_at + timing.lull_ns, self._expected_at + timing.settle_ns)
 
     def _note_expected(self, now: Instant, target: WantedView | None) -> None:
-        if self._peers.fencing or self._peers.kept_out:
+        if self._local.kept_out.knows_agents:
             target = self._target(now, agents=False)
         members = target.members if target is not None and self._needed(target) else ()
         if members != self._expected:
@@ -180,7 +180,7 @@ class Proposer:
             if coordinator == self._me.node:
                 self._prepare_when_due(now, target)
                 break
-            if self._me.node in self._local.kept_out_by(target.members):
+            if self._me.node in self._local.kept_out.refused_by(target.members):
                 self._wanted_at = now  # The coordinator has a reason to wait.
             delay_ns = self._timing.rejoin_ns if self.late.may_delay(target) else 0
             due = max(self._starts(target) + delay_ns, self._local.progress_at) + self._timing.patience_ns

@@ -9,7 +9,7 @@ from typing import Final, Literal
 import msgspec
 
 from corral.base.capabilities import Capability
-from corral.base.causes import HELD, ClosedPort, LateMembers, Probation, unpacked
+from corral.base.causes import HELD, ClosedPort, KeptOut, LateMembers, Probation, unpacked
 from corral.base.ids import NodeId
 from corral.base.text import shell_word, shell_words
 from corral.base.words import count
@@ -80,7 +80,7 @@ class QuorumMissing(HealthFinding, frozen=True):
     def next_step(self, site: Site, node: NodeId) -> NextStep:
         if self.removed:
             return NextStep("`corral node add` can add the machine as a new node; stop this one", site.retire(node))
-        if self.absent and not isinstance(unpacked(self.wait, ""), Probation | LateMembers):
+        if self.absent and not isinstance(unpacked(self.wait, ""), Probation | LateMembers | KeptOut):
             first = self.absent[0]
             return site.step(first, "repair the network, or start the absent node", site.start(first))
         return after_remedy(self.wait, site, node)

@@ -11,6 +11,7 @@ import msgspec
 from corral.base.ids import NO_VIEW
 from corral.cman import agreement, wire
 from corral.cman.heartbeat import HeartbeatEngine, HeartbeatLink
+from corral.cman.keptout import KeptOutNodes
 from corral.cman.member import LocalMember
 from corral.cman.membership import MembershipEngine
 from corral.cman.proposer import Proposer
@@ -178,7 +179,7 @@ def promise_beside_a_late_agent(patch: Patch) -> None:
 
 def refuse_without_a_reason(patch: Patch) -> None:
     """No member tells the others which nodes it keeps out."""
-    patch(LocalMember, "announce_kept_out", lambda self: None)
+    patch(KeptOutNodes, "explain", lambda self: None)
 
 
 def ignore_a_reminder(patch: Patch) -> None:
@@ -196,7 +197,7 @@ def ignore_a_reminder(patch: Patch) -> None:
 
 def keep_out_for_ever(patch: Patch) -> None:
     """A member does not report the end of its agent."""
-    patch(LocalMember, "fencing_changed", lambda self, nodes: setattr(self._peers, "fencing", nodes))
+    patch(KeptOutNodes, "fencing_changed", lambda self, nodes: setattr(self, "_fencing", nodes))
 
 
 class Plant(NamedTuple):

@@ -85,9 +85,9 @@ def test_a_report_and_its_withdrawal_do_not_wait_for_the_disk():
 def test_a_report_ends_with_its_session_and_the_next_one_repeats_it():
     bench = come_back(with_agent(3, 2))
     bench.peer_down(1, 2)
-    assert not bench[1]._peers.kept_out
+    assert not bench[1]._local.kept_out.reports
     bench.link((1, 2))
-    assert bench[1]._peers.kept_out == {2: {3}}
+    assert bench[1]._local.kept_out.reports == {2: {3}}
 
 
 def test_the_node_that_is_kept_out_passes_over_no_coordinator():
@@ -107,8 +107,21 @@ def test_only_the_sender_ends_a_report_because_of_an_earlier_version(linked, rep
     bench.flags[5] &= ~EXPLAINS
     bench.link((5, linked))
     bench.sleep(LONG)
-    assert [bench[node]._peers.kept_out for node in (1, 2)] == [reports] * 2
+    assert [bench[node]._local.kept_out.reports for node in (1, 2)] == [reports] * 2
     assert bench[2].stopped == (not reports)
+
+
+@pytest.mark.parametrize(("linked", "shown"), [((2,), ()), ((2, 3), (2,))])
+def test_the_node_blames_an_agent_only_if_a_quorum_is_possible(linked, shown):
+    bench = MixedBench(5)
+    bench.start(*linked)
+    bench.link_all()
+    bench.step(2, FencingNow(frozenset({1})))
+    bench.start(1)
+    bench.link_all()
+    bench.sleep(LONG)
+    assert bench[1]._local.kept_out.reports == {2: {1}}
+    assert bench[1].kept_out_by() == shown
 
 
 def test_a_view_without_a_quorum_does_not_let_the_node_in():

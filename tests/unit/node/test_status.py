@@ -36,7 +36,7 @@ def status(members, quorate=False, fence=None, names=("node1", "node2", "node3")
                 why_down=lambda node: causes.NoConnection(f"node {node} is not there"),
             ),
             membership=SimpleNamespace(
-                state_of=lambda node: "UP", probation_ends=FOREVER, late_members=lambda: ((), 0)
+                state_of=lambda node: "UP", probation_ends=FOREVER, late_members=lambda: ((), 0), kept_out_by=tuple
             ),
         ),
         network=SimpleNamespace(describe=lambda node, up: []),

@@ -17,6 +17,8 @@ def cause_of_node(node: NodeParts) -> WaitCause | None:
         return causes.ProviderTrouble(links.trouble)
     if (ends := node.agreement.membership.probation_ends) != FOREVER:
         return causes.Probation(max(0, ends - node.world.now()) / SECOND)
+    if refusing := node.agreement.membership.kept_out_by():
+        return causes.KeptOut(refusing)
     late, left_ns = node.agreement.membership.late_members()
     if left_ns:
         return causes.LateMembers(late, left_ns / SECOND)

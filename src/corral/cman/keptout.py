@@ -1,0 +1,94 @@
+"""The newcomers that may not join, because a fence agent works on them (docs/internals/design/membership.md).
+
+An agent that was started against an earlier incarnation would end the new one too (FENCE-12). The members need not know
+the same agents, so each one reports its own in the message KeptOut when that is needed.
+
+CMAN-26  If all nodes have the flag EXPLAINS, a node that one member keeps out because of a fence agent does not prevent
+         a view of the others, and no member is left out because of it.
+         The others still wait if their quorum needs that node.
+"""
+
+from collections.abc import Callable
+from typing import Final, final
+
+from corral.base.ids import MemberId, NodeId, NodeIncarnation
+from corral.cman.peers import Peers
+from corral.cman.wire import EXPLAINS, KeptOut
+
+
+@final
+class KeptOutNodes:
+    """Knows the agents of this node and the reports of its peers. `send` must not wait for the state disk, because an
+    outdated report could then reach a later session."""
+
+    def __init__(
+        self, peers: Peers, is_newcomer: Callable[[NodeIncarnation], bool], send: Callable[[MemberId, KeptOut], None]
+    ) -> None:
+        self.reports: Final[dict[NodeId, frozenset[NodeId]]] = {}  # by the peer that has sent them; none is empty
+        self._peers: Final = peers
+        self._is_newcomer: Final = is_newcomer
+        self._send: Final = send
+        self._fencing: frozenset[NodeId] = frozenset()  # the nodes on which an agent works, as far as this node knows
+        self._announced: frozenset[NodeId] = frozenset()
+
+    # --- questions -------------------------------------------------------------------------------------------------
+
+    @property
+    def knows_agents(self) -> bool:
+        return bool(self._fencing or self.reports)
+
+    @property
+    def all_explain(self) -> bool:
+        """True if all nodes with a link know KeptOut (Capability.KEPT_OUT). If only some followed it, they would want
+        another view than the rest, and one side would pass over the coordinator of the other."""
+        return all(row.flags & EXPLAINS for row in self._peers.rows.values())
+
+    def is_refused_here(self, member: NodeIncarnation) -> bool:
+        return member.node in self._fencing and self._is_newcomer(member)
+
+    def refused_by(self, members: tuple[NodeIncarnation, ...]) -> set[NodeId]:
+        """Returns the nodes for which another one of these members would refuse their view. The report of a node
+        outside that view does not count, because some of the members may have no link to it."""
+        if not self.reports:
+            return set()
+        named = {node for member in members for node in self.reports.get(member.node, ())}
+        return {member.node for member in members if member.node in named and self._is_newcomer(member)}
+
+    def refusing(self, member: NodeIncarnation, members: tuple[NodeIncarnation, ...]) -> tuple[NodeId, ...]:
+        """Returns those of the members that have reported that they keep this one out."""
+        reporters = (each.node for each in members if member.node in self.reports.get(each.node, ()))
+        return tuple(reporters) if self._is_newcomer(member) else ()
+
+    # --- events ----------------------------------------------------------------------------------------------------
+
+    def fencing_changed(self, nodes: frozenset[NodeId]) -> None:
+        self._fencing = nodes
+        self._announce(self._announced & nodes)
+
+    def explain(self) -> None:
+        """Decides CMAN-26. A peer wants another view, and may not know of the agents. It would stop for that view again
+        and again, or pass over this node as a coordinator without progress. This node names only what its own fencing
+        knows, so that no two nodes keep each other's report alive."""
+        if self.all_explain:
+            self._announce(self._fencing.intersection(self._peers.rows))
+
+    def links_changed(self) -> None:
+        if self._announced and not self.all_explain:
+            self._announce(frozenset())
+
+    def introduce(self, peer: MemberId) -> None:
+        if self._announced:
+            self._send(peer, KeptOut(tuple(sorted(self._announced))))
+
+    def reported(self, peer: NodeId, nodes: tuple[NodeId, ...]) -> None:
+        """Replaces the report of that peer."""
+        self.reports.pop(peer, None)
+        if nodes:
+            self.reports[peer] = frozenset(nodes)
+
+    def _announce(self, nodes: frozenset[NodeId]) -> None:
+        if nodes != self._announced:
+            self._announced = nodes
+            report, sessions = KeptOut(tuple(sorted(nodes))), self._peers.sessions
+            for node in sorted(sessions):
+                self._send(sessions[node].peer, report)
