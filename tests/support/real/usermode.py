@@ -28,7 +28,8 @@ def kernel(guest: int) -> list[str]:
     worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
     processor = processors[(guest + worker) % len(processors)]
     has_amx = " amx_tile" in Path("/proc/cpuinfo").read_text()
-    preload = ["env", f"LD_PRELOAD={builds.library('tests/support/real/registers.c')}"] if has_amx else []
+    libraries = (builds.library(f"tests/support/real/{name}.c") for name in ["interrupts", *["registers"] * has_amx])
+    preload = ["env", f"LD_PRELOAD={':'.join(map(str, libraries))}"]
     return ["taskset", "--cpu-list", str(processor), *preload, shutil.which(KERNEL, path=PATH) or KERNEL]
 
 
