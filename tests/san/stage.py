@@ -17,6 +17,8 @@ from tests.support.san.writers import Writers, mountpoint
 
 STOPPED_SECONDS: Final = 2  # A writer has stopped if a record is so late.
 RESTORE_SECONDS: Final = 120
+CLUSTER_LINE: Final = r" corrald?\[|ocfs2|o2[a-z]+:"
+STORAGE_LINE: Final = r" (kernel|iscsid\[\d+]|multipathd\[\d+]):"
 
 
 class Scenario(NamedTuple):
@@ -167,16 +169,17 @@ class Stage:
         return True
 
     def describe(self) -> str:
-        """Keeps the state of the nodes after a failure. Returns the ends of their logs."""
+        """Keeps the state of the nodes after a failure. Returns the ends of their logs and of the target's. Continuous
+        integration keeps no files, so these lines must also tell a fault of corral from one of the rig's storage."""
         self.rig.thaw(TARGET, *self.nodes)
-        ends = []
+        console = (self.rig.directory / f"{TARGET}/console.log").read_text(errors="replace")
+        ends = ["--- the target", *console.splitlines()[-10:]]
         for node in sorted(self.nodes):
             with contextlib.suppress(RigError):
                 (self.rig.directory / f"{node}/state.{self.began:.0f}.txt").write_text(self.system.report(node))
-            lines = [
-                line for line in self.rig.journal(node).splitlines() if re.search(r" corrald?\[|ocfs2|o2[a-z]+:", line)
-            ]
-            ends += [f"--- node {node}", *lines[-40:]]
+            lines = self.rig.journal(node).splitlines()
+            ends += [f"--- storage of node {node}", *[line for line in lines if re.search(STORAGE_LINE, line)][-10:]]
+            ends += [f"--- node {node}", *[line for line in lines if re.search(CLUSTER_LINE, line)][-40:]]
         return "\n".join([f"The logs are in {self.rig.directory}.", *ends])
 
 
