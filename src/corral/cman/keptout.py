@@ -1,7 +1,8 @@
-"""The newcomers that may not join, because a fence agent works on them (docs/internals/design/membership.md).
+"""Knows which nodes may not join, because a fence agent works on them (docs/internals/design/membership.md).
 
-An agent that was started against an earlier incarnation would end the new one too (FENCE-12). The members need not know
-the same agents, so each one reports its own in the message KeptOut when that is needed.
+A newcomer is an incarnation of a node that the newest quorate view does not have. An agent that was started against an
+earlier incarnation of its node would end the newcomer too (FENCE-12). The members need not know the same agents, so a
+member that refuses a view sends the message KeptOut to its peers. That report names the nodes of its own agents.
 
 CMAN-26  If all nodes have the flag EXPLAINS, a node that one member keeps out because of a fence agent does not prevent
          a view of the others, and no member is left out because of it.
@@ -39,8 +40,8 @@ class KeptOutNodes:
 
     @property
     def all_explain(self) -> bool:
-        """True if all nodes with a link know KeptOut (Capability.KEPT_OUT). If only some followed it, they would want
-        another view than the rest, and one side would pass over the coordinator of the other."""
+        """Returns whether all nodes with a link know KeptOut (Capability.KEPT_OUT). If only some followed the reports,
+        they would want another view than the rest, and one side would pass over the coordinator of the other."""
         return all(row.flags & EXPLAINS for row in self._peers.rows.values())
 
     def is_refused_here(self, member: NodeIncarnation) -> bool:
@@ -66,9 +67,10 @@ class KeptOutNodes:
         self._announce(self._announced & nodes)
 
     def explain(self) -> None:
-        """Decides CMAN-26. A peer wants another view, and may not know of the agents. It would stop for that view again
-        and again, or pass over this node as a coordinator without progress. This node names only what its own fencing
-        knows, so that no two nodes keep each other's report alive."""
+        """Sends this node's report to all peers, and so decides CMAN-26. It is called when a peer wants another view.
+        Without the report that peer would stop for its view again and again, or pass over this node as a coordinator
+        without progress. The report has only the agents that this node's own fencing knows, so that no two nodes keep
+        each other's report alive."""
         if self.all_explain:
             self._announce(self._fencing.intersection(self._peers.rows))
 

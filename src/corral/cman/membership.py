@@ -228,7 +228,8 @@ class MembershipEngine:
         return self._proposer.late.nodes, self._proposer.late.left_ns
 
     def kept_out_by(self) -> tuple[NodeId, ...]:
-        """Returns the peers that keep this node out of a possible quorum, because of a fence agent."""
+        """Returns the peers that refuse a view with this node, because a fence agent still works on it. The result is
+        empty if that view would have no quorum, because the node then waits for more than the agent."""
         wanted, record = self._proposer.wanted, self._local.standing
         if record is None or not record.quorate(frozenset(member.node for member in wanted)):
             return ()

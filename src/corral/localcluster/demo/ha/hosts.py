@@ -68,7 +68,8 @@ def isolate_process() -> None:
 
 
 def until(what: str, found: Callable[[], T | None], seconds: float = WAIT_SECONDS) -> T:
-    """The pauses grow to a second, because a look at the cluster makes all its processes report."""
+    """Returns the first true result of `found`, or raises Failed. The pauses between the calls grow to a second,
+    because each request for the status makes all processes of the cluster report."""
     began = time.monotonic()
     while not (result := found()):
         if (waited := time.monotonic() - began) > seconds:
