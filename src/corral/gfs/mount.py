@@ -13,7 +13,7 @@ from typing import Final
 from corral.api.dlm import Lockspace
 from corral.api.gfs import Notifier
 from corral.base.world import Disk, World, always
-from corral.gfs.cache.system import read_master, read_rindex_entries, ring_of
+from corral.gfs.cache.system import read_rindex_entries, ring_of
 from corral.gfs.disk.device import Device, Guard
 from corral.gfs.disk.format import BlockDamaged
 from corral.gfs.disk.owner import Ownership
@@ -118,7 +118,7 @@ async def _begin(filesystem: GfsFilesystem) -> None:
     glock = volume.locks.table.get(JOURNAL, slot)
     await volume.locks.hold(glock, EX, NOEXP)
     # Replay this journal before anything else is read: it may contain the master directory.
-    volume.system = await read_master(device, superblock)
+    await volume.read_system()
     try:
         journal = await _replay_own(filesystem)
     except JournalDamaged as error:
@@ -142,7 +142,7 @@ async def _replay_own(filesystem: GfsFilesystem) -> Journal:
         filesystem.recovery.found_open[slot] = state.head.sequence
     if state.images:
         filesystem.recovery.replayed.append(slot)
-        volume.system = await read_master(device, superblock)
+        await volume.read_system()
     return make_journal(filesystem, ring, state.next_sequence, state.next_position)
 
 

@@ -6,9 +6,15 @@ its changes are in one transaction.
 
 Lock order: rename glock, inode glocks (parents first; renames.py has the rest of the order), iopen, the quota table,
 the tallies of quotas, resource groups, the glock of the size.
+
+Invariant:
+  GFS-177  After the round in which a mount has joined, no other request waits for the glock of a file that this mount
+           keeps until its end. `jadd` may have given such a file the block of a removed one, so the result is ESTALE.
+           A mount that could not read the master directory in that round knows these files only after a later one.
 """
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from errno import EAGAIN, EIO, ENODATA, EROFS, ESTALE
 from typing import Any, Final, final
 
@@ -26,6 +32,7 @@ from corral.gfs.cache.handovers import HandOvers
 from corral.gfs.cache.inode import Inode
 from corral.gfs.cache.inodetable import InodeTable
 from corral.gfs.cache.kernel.caches import KernelCaches
+from corral.gfs.cache.system import read_master
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.device import Device
 from corral.gfs.disk.extent import ExtentTree
@@ -51,12 +58,14 @@ from corral.gfs.locking.glock import (
     RGRP,
     SH,
     SYNCING,
+    TRY,
     Glock,
 )
 from corral.gfs.locking.glocks import Glocks
 from corral.gfs.locking.ioqueue import DeviceQueue
 from corral.gfs.locking.yielding import NODE_STEPS, Yielder
 
+KEPT_BY_SLOTS: Final = (b"statfs_change", b"inum_range")  # The mount of a slot holds these files in EX until it ends.
 DAMAGED_MAX: Final = 1000  # damaged blocks that statistics name
 DRAIN_TURNS: Final = 5000
 DRAIN_PAUSE: Final = MILLISECOND
@@ -155,9 +164,10 @@ class Volume:
         self.journal: Journal
         self.rgrps = Groups(self.locks.table, superblock.grown)
         self.size_glock = self.locks.table.get(NONDISK, NONDISK_SIZE)
-        self.system: dict[bytes, tuple[int, int]] = {}  # name in the master directory -> (formal, number)
+        self.system: Final[dict[bytes, tuple[int, int]]] = {}  # name in the master directory -> (formal, number)
+        self.slot_files: Final[set[int]] = set()  # These are the numbers of the files KEPT_BY_SLOTS of all slots.
         self.kept: list[Inode] = []  # system files that are held in EX until the unmount
-        self.will_keep = 0  # the number of the one that is being locked and read for that
+        self.will_keep = 0  # This is the number of the system file that is about to be added to `kept`, or 0.
         self.freeing: dict[Any, None] = {}  # tasks that free inodes in the background, the oldest first
         self.waiting_for_freed = 0  # the calls of `wait_freed` under way
         self.freed_elsewhere_by: Instant = 0  # Other nodes probably free the files that were removed here by then.
@@ -387,8 +397,11 @@ class Volume:
             self.refuse()
         if glock.forgotten:
             glock = self.glock_of(inode)
-        if not locks.try_hold(glock, state) and not await locks.hold(glock, state, flags):
-            raise OSError(EAGAIN, "another node holds it")
+        if not locks.try_hold(glock, state):
+            if inode.number in self.slot_files and inode.number != self.will_keep and not flags & TRY:
+                raise OSError(ESTALE, "stale file handle")  # GFS-177
+            if not await locks.hold(glock, state, flags):
+                raise OSError(EAGAIN, "another node holds it")
         if not inode.loaded:
             await self.load_held(inode, EX if glock.holders < 0 else SH)  # A read may have been lowered to SH.
 
@@ -559,6 +572,23 @@ class Volume:
         return inode.data
 
     # --- system files ------------------------------------------------------------------------------------------------
+
+    def add_system(self, names: dict[bytes, tuple[int, int]]) -> None:
+        """Notes the names of system files. No such name is ever removed while a filesystem is mounted."""
+        self.system.update(names)
+        self.slot_files.update(number for name, (_, number) in names.items() if name.startswith(KEPT_BY_SLOTS))
+
+    async def read_system(self) -> None:
+        """Reads the names of the system files without a lock. Raises BlockDamaged or OSError."""
+        self.add_system(await read_master(self.device, self.superblock))
+
+    async def learn_slots(self) -> None:
+        """Learns of the slots that other nodes have added, as far as the disk can be read. The superblock comes first,
+        because it tells whether there are slot directories."""
+        with suppress(OSError):
+            await self.reread_superblock()
+        with suppress(BlockDamaged, OSError):
+            await self.read_system()
 
     async def hold_system(self, name: bytes, state: int, flags: int = 0) -> Inode:
         """A file of the master directory, held and loaded. Raises BlockDamaged if it is missing."""

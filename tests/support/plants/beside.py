@@ -11,10 +11,20 @@ import pytest
 from corral.gfs.disk.superblock import MountRefused
 from tests.simulator.harness import Failed
 from tests.simulator.loop import Escaped
+from tests.support.gfs.world import StuckError
 
 Plant = Callable[[pytest.MonkeyPatch], None]
 Test = Callable[..., None]
-ERRORS: Final = (AssertionError, Escaped, Failed, OSError, TimeoutError, MountRefused, pytest.fail.Exception)
+ERRORS: Final = (
+    AssertionError,
+    Escaped,
+    Failed,
+    OSError,
+    TimeoutError,
+    MountRefused,
+    StuckError,
+    pytest.fail.Exception,
+)
 
 
 def caught_by(invariant: str, check: Test) -> Callable[[Plant], Test]:

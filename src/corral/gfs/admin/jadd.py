@@ -21,7 +21,7 @@ from corral.api.gfs import Caller
 from corral.base.time import MILLISECOND
 from corral.gfs.admin.scrub.holder import is_overwritten
 from corral.gfs.cache.inode import S_IFDIR, S_IFREG, Inode
-from corral.gfs.cache.system import JOURNALS_MAX, read_master, ring_of
+from corral.gfs.cache.system import JOURNALS_MAX, ring_of
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.dirents import dirent_length
 from corral.gfs.disk.format import BLOCK, name_hash
@@ -57,7 +57,7 @@ class Journals:
     async def ring_of(self, slot: int) -> Ring:
         volume = self.volume
         if b"journal%d" % slot not in volume.system:  # added since this node has mounted
-            volume.system = await read_master(volume.device, volume.superblock)
+            await volume.read_system()
         return await ring_of(volume.device, volume.superblock, volume.system, slot)
 
     # --- adding ------------------------------------------------------------------------------------------------------
@@ -265,7 +265,7 @@ class Journals:
         self.names.allocation.totals.count(0, len(files))
         for name, inode in named.items():
             directory.add(space, name, name_hash(name), inode.formal, inode.number, inode.mode >> 12)
-            volume.system[name] = (inode.formal, inode.number)
+        volume.add_system({name: (inode.formal, inode.number) for name, inode in named.items()})
         self.names.directory_changed(parent, directory)
         if parent is not master:
             parent.parent, parent.parent_formal = parent.number, parent.formal

@@ -62,8 +62,14 @@ class JournalRecovery:
         identity = round.id if round is not None else 0
         self.started = -1
         self.failed.clear()
-        if round is None or not _survivors(round):
-            await self._count_journals()
+        self.replaying = self.volume.slot  # The status shows these reads as a replay too.
+        try:
+            if round is None or not _survivors(round):
+                await self._count_journals()
+            if round is not None:
+                await self._learn_slots(round)
+        finally:
+            self.replaying = None
         for slot in self._slots(round):
             self.replaying = slot
             try:
@@ -84,11 +90,13 @@ class JournalRecovery:
     async def _count_journals(self) -> None:
         """Reads the superblock again, because other nodes may have added journals, and used them, since this node read
         it."""
-        self.replaying = self.volume.slot  # the status shows this as a replay too
-        try:
-            await self.volume.reread_superblock()
-        finally:
-            self.replaying = None
+        await self.volume.reread_superblock()
+
+    async def _learn_slots(self, round: Round) -> None:
+        """Reads the names of the system files if a member has a slot that is new to this mount. That member takes its
+        files only after this round, so this mount knows them in time (GFS-177)."""
+        if any(b"journal%d" % entry.slot not in self.volume.system for entry in round.members):
+            await self.volume.learn_slots()
 
     def _slots(self, round: Round | None) -> list[int]:
         """The journals for this node to replay. A survivor replays the journals of the failed members. If there is no

@@ -251,6 +251,8 @@ class Names:
         volume = self.volume
         while True:
             inode = volume.inodes.known(ino)
+            if inode.number in volume.slot_files:
+                raise OSError(ESTALE, "stale file handle")  # GFS-177
             await volume.locks.hold(volume.glock_of(inode), SH)  # the inode cannot be freed now
             if inode.loaded:
                 break

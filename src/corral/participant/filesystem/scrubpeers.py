@@ -55,7 +55,8 @@ class ScrubPeers:
             self._news.set_result(None)
 
     async def _wait(self, progress: Progress, cause: str, refuse: Callable[[], None]) -> None:
-        """Waits for news, or for NOTICE_AFTER."""
+        """Returns after a message or a new round, and after NOTICE_AFTER at the latest. In that last case the progress
+        shows `cause`. Raises the error of `refuse`."""
         world = self._holder.volume.world
         self._news, notice_at = world.future(), world.now() + NOTICE_AFTER
         timer = world.call_at(notice_at, self._wake)
@@ -69,8 +70,9 @@ class ScrubPeers:
     async def check_held(
         self, parts: Sequence[Part], progress: Progress, refuse: Callable[[], None], /, *, rewrite: bool
     ) -> list[list[Outcome | None]]:
-        """Only one call may run at a time. It waits for a silent mount until `refuse` raises an error. A new round
-        drops the messages under way, so the question is then sent again."""
+        """Asks the other mounts to check the parts whose glocks they have. Only one call may run at a time. The call
+        waits for a silent mount until `refuse` raises an error. A new round drops the messages under way, so the
+        question is then sent again."""
         while True:
             if (round := self._round) is None:
                 await self._wait(progress, "the end of a recovery", refuse)
@@ -88,6 +90,7 @@ class ScrubPeers:
             while self._round is round and (silent := [one.node for one in asked if one not in self._answers]):
                 await self._wait(progress, f"the answer of {name_nodes(silent)}", refuse)
             if self._round is round:
+                progress.waits_for = ""
                 return [self._answers[member] for member in asked if len(self._answers[member]) == len(parts)]
 
     def deliver(self, peer: MemberId, message: ScrubMessage) -> None:

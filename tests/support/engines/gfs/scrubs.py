@@ -3,7 +3,7 @@
 `run(seed)` has the workloads of nodes.py. Each mount scrubs again and again, and some scrubs are interrupted.
 """
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from functools import partial
 from random import Random
 from typing import Any
@@ -14,6 +14,7 @@ from corral.api.scrubs import Finding, Progress, ScrubOptions
 from corral.base.ids import MemberId
 from corral.base.view import Round, Slotted
 from corral.gfs.admin.scrub import parts, scrubs, survey
+from corral.gfs.disk.format import BLOCK
 from corral.gfs.filesystem import GfsFilesystem
 from corral.gfs.locking.features import Features
 from corral.participant.filesystem.scrubpeers import ScrubPeers
@@ -42,6 +43,20 @@ async def scrub(filesystem: GfsFilesystem, options: ScrubOptions = FAST, *, file
     await filesystem.releasedir(ROOT, handle)
     progress.findings = findings
     return progress
+
+
+def settle(run: Callable[[Any], Any], filesystem: Any) -> None:
+    run(filesystem.sync())
+    run(filesystem.volume.journal.checkpoint())
+
+
+def flip(content: bytearray, number: int) -> None:
+    content[number * BLOCK + 2000] ^= 1
+
+
+def found(progress: Progress) -> list[tuple[str, int, bytes | None]]:
+    assert progress.state == "finished", progress.error
+    return sorted((each.verdict, each.block, each.path) for each in progress.findings)
 
 
 class Post:

@@ -1,7 +1,6 @@
 """The scrub finds each kind of damage, gives no false alarm, and writes again what a mount has in memory."""
 
 import errno
-from collections.abc import Callable
 from functools import partial
 from random import Random
 from typing import Any
@@ -11,14 +10,16 @@ import pytest
 from corral.api.gfs import ROOT
 from corral.api.scrubs import LastScrub, Progress, ScrubOptions
 from corral.base.time import SECOND
+from corral.base.view import Round
 from corral.gfs.admin.scrub import holder, run, survey
 from corral.gfs.admin.scrub.holder import Holder
 from corral.gfs.admin.scrub.parts import SYSTEM, Part
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.format import BLOCK
 from corral.gfs.locking.glock import EX, INODE, TRY
+from corral.participant.filesystem import scrubpeers
 from tests.support.engines.gfs import scrubs
-from tests.support.engines.gfs.scrubs import FAST, Post, scrub
+from tests.support.engines.gfs.scrubs import FAST, Post, flip, found, scrub, settle
 from tests.support.forms import sized
 from tests.support.gfs.mounted import Mounted
 from tests.support.plants.beside import caught_by
@@ -66,11 +67,6 @@ def filled() -> Mounted:
     return m
 
 
-def settle(run: Callable[[Any], Any], filesystem: Any) -> None:
-    run(filesystem.sync())
-    run(filesystem.volume.journal.checkpoint())
-
-
 @pytest.fixture(scope="module")
 def image() -> bytes:
     m = filled()
@@ -90,15 +86,6 @@ def blocks_of(content: bytes | bytearray, kind: int) -> list[int]:
     """Returns the blocks of a type that lie in their places."""
     heads = ((number, fmt.HEADER.unpack_from(content, number * BLOCK)) for number in range(len(content) // BLOCK))
     return [number for number, head in heads if (head[0], head[1], head[3]) == (fmt.MAGIC, kind, number)]
-
-
-def flip(content: bytearray, number: int) -> None:
-    content[number * BLOCK + 2000] ^= 1
-
-
-def found(progress: Progress) -> list[tuple[str, int, bytes | None]]:
-    assert progress.state == "finished", progress.error
-    return sorted((each.verdict, each.block, each.path) for each in progress.findings)
 
 
 def test_it_reads_every_block_of_metadata_from_the_disk(image: bytes) -> None:
@@ -316,6 +303,17 @@ def test_a_scrub_that_waits_for_a_silent_mount_ends_with_its_command() -> None:
     pair.run(pair.one.releasedir(ROOT, handle))
     pair.run(pair.world.sleep_until(pair.world.now() + 3 * SECOND))
     assert found(pair.run(scrub(pair.two))) == []
+
+
+def test_a_scrub_shows_no_wait_that_has_ended_in_the_turn_of_its_notice() -> None:
+    pair = Pair()
+    Post(pair.cluster).finish()
+    peers, progress = pair.one.scrubs.peers, Progress()
+    alone = Round(9, "gfs:n", peers._round.members[:1], (), (), ())
+    peers.stop()
+    pair.world.call_at(pair.world.now() + scrubpeers.NOTICE_AFTER, lambda: peers.finish(alone))
+    assert pair.run(peers.check_held([], progress, lambda: None, rewrite=False)) == []
+    assert progress.waits_for == ""
 
 
 def test_an_earlier_version_keeps_its_file_and_the_finding_is_not_confirmed() -> None:

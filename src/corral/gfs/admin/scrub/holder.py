@@ -25,7 +25,6 @@ from corral.gfs.space.quota.table import Table
 from corral.gfs.volume import Volume
 
 REWRITES: Final = fmt.HEIGHT_MAX + 1  # A bad block hides the blocks below it, so each level needs a pass.
-KEPT_BY_SLOTS: Final = (b"statfs_change", b"inum_range")
 
 
 async def check_superblock(volume: Volume, number: int) -> None:
@@ -84,7 +83,7 @@ class Holder:
         return outcomes
 
     async def check(self, part: Part, flags: int, *, rewrite: bool) -> Outcome | None:
-        """Checks a part under its glock, which it requests with `flags`. Returns None if that has failed."""
+        """Checks a part under its glock, which it requests with `flags`. Returns None if it does not get the glock."""
         volume = self.volume
         volume.refuse()
         if part.lock == (INODE, volume.will_keep):
@@ -112,6 +111,9 @@ class Holder:
         return glock.cached in self.volume.kept
 
     async def _hold(self, glock: Glock, state: int, flags: int = 0) -> bool:
+        """Takes the glock, but does not wait for a file that the mount of a slot never gives up (GFS-177)."""
+        if not flags & TRY and glock.kind == INODE and glock.number in self.volume.slot_files:
+            flags |= TRY | PATIENT
         return self._is_kept(glock) or await self.volume.locks.hold(glock, state, flags)
 
     def _drop(self, glock: Glock, state: int) -> None:
@@ -180,8 +182,7 @@ class Holder:
         volume = self.volume
         glock = volume.locks.table.get(*part.lock)
         written: dict[int, str] = {}
-        of_slots = (number for name, (_, number) in volume.system.items() if name.startswith(KEPT_BY_SLOTS))
-        if not await self._hold(glock, EX, TRY | PATIENT if part.number in of_slots else 0):
+        if not await self._hold(glock, EX):
             return None
         try:
             outcome = await self._judge(part, glock)

@@ -13,7 +13,6 @@ from corral.gfs.admin.scrub.parts import FILE, GROUP, QUOTAS, SYSTEM, TALLY, Out
 from corral.gfs.admin.scrub.paths import all_names, joined
 from corral.gfs.admin.scrub.record import SUSPECTS_MAX, Position
 from corral.gfs.admin.scrub.survey import BATCH, POLL, Survey
-from corral.gfs.cache.system import read_master
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.format import BlockDamaged
 from corral.gfs.disk.rgrp import Rgrp
@@ -37,7 +36,6 @@ class Run:
         self._progress: Final = progress
         self._position: Final = position
         self._counts: Final[dict[Verdict, int]] = {"damaged": 0, "rewritten": position.rewritten, "unchecked": 0}
-        self._system = self._volume.system
         self._system_names: dict[int, bytes] = {}
         self._unnamed: dict[int, list[Finding]] = {}  # by inode
         self._lost: Final[list[range]] = []  # These are the groups whose bitmaps are bad, so their files are unknown.
@@ -51,21 +49,20 @@ class Run:
         findings = await fixed.check_superblocks(survey, self._superblocks)
         for finding in findings + await fixed.check_label(survey, self._superblocks):
             self._report(finding)
-        with suppress(BlockDamaged, OSError):  # Another node may have added journals.
-            self._system = await read_master(volume.device, volume.superblock)
-        self._system_names = {number: name for name, (_, number) in self._system.items()}
+        await volume.learn_slots()
+        self._system_names = {number: name for name, (_, number) in volume.system.items()}
         self._system_names[volume.superblock.master] = b"master"
-        slots = [slot for slot in range(len(self._system)) if b"journal%d" % slot in self._system]
+        slots = [slot for slot in range(len(volume.system)) if b"journal%d" % slot in volume.system]
         progress.total = dinodes + len(volume.rgrps) + len(slots) * fixed.journal_cost(volume)
         await self._check_groups()
         if self._lost:
             await self._check_files(sorted(filter(self._is_lost, {volume.root, *self._system_names})))
         await self._name(search_lost=bool(self._lost))
         for finding in await fixed.check_rindex(survey):
-            if finding.block not in volume.damaged or finding.block != self._system[b"rindex"][1]:
+            if finding.block not in volume.damaged or finding.block != volume.system[b"rindex"][1]:
                 self._report(finding)
         for slot in slots:
-            async for finding in fixed.check_journal(survey, self._system, slot):
+            async for finding in fixed.check_journal(survey, volume.system, slot):
                 self._report(finding)
                 await self._wait_for_room()
             progress.done += fixed.journal_cost(volume)

@@ -34,7 +34,7 @@ class Peers(Protocol):
         self, parts: Sequence[Part], progress: Progress, refuse: Callable[[], None], /, *, rewrite: bool
     ) -> list[list[Outcome | None]]:
         """Returns the result of `Holder.check_held` on each other mount that supports scrubs. It sets `waits_for` and
-        `older` of the progress, and calls `refuse` during a long wait. Raises OSError."""
+        `older` of the progress, and calls `refuse` during a long wait, whose error ends that wait. Raises OSError."""
 
 
 @final

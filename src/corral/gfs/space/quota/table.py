@@ -25,7 +25,6 @@ from corral.gfs.cache.quota import (
     bucket_of,
     name_key,
 )
-from corral.gfs.cache.system import read_master
 from corral.gfs.disk.format import BlockDamaged
 from corral.gfs.locking.glock import EX, INODE, SH, TRY, TRY_CALLBACK
 from corral.gfs.volume import Volume
@@ -105,14 +104,14 @@ class Table:
         volume = self._volume
         await volume.reread_superblock()
         with suppress(BlockDamaged):
-            volume.system = await read_master(volume.device, volume.superblock)
+            await volume.read_system()
             return
         glock = volume.locks.table.get(INODE, volume.superblock.master)
         if not await volume.locks.hold(glock, SH, TRY | TRY_CALLBACK):
             raise OSError(EIO, "the system files cannot be read while journals are added: try again")
         try:
             await volume.reread_superblock()
-            volume.system = await read_master(volume.device, volume.superblock)
+            await volume.read_system()
         finally:
             volume.locks.drop(glock, SH)
 
