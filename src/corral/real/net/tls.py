@@ -6,9 +6,11 @@ the time (`python -m bench.echo`).
 """
 
 import asyncio
+import os
 import ssl
 from collections import deque
 from collections.abc import Callable
+from errno import ECONNRESET
 from socket import MSG_PEEK, socket
 from typing import Any, Final, cast, final
 
@@ -28,6 +30,11 @@ async def connect_tls(
 ) -> None:
     """Makes the handshake on a connected socket, then calls `stream.connection_made`. Takes `sock` over: `hang_up`
     closes it with the transport, or when this raises OSError or is cancelled."""
+    try:
+        sock.getpeername()
+    except OSError:  # The peer has reset it. `wrap_socket` would raise an error too, but leave the socket open.
+        hang_up(sock)
+        raise ConnectionResetError(ECONNRESET, os.strerror(ECONNRESET)) from None
     tls = context.wrap_socket(sock, server_side=server_side, do_handshake_on_connect=False)
     try:
         while True:

@@ -1,0 +1,36 @@
+"""A peer may reset a connection before its handshake has begun."""
+
+import asyncio
+import gc
+import select
+import socket
+import ssl
+import struct
+
+import pytest
+
+from corral.real.net.tls import connect_tls
+
+
+def test_a_socket_that_was_reset_is_closed_with_the_error():
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        sock = socket.create_connection(server.getsockname())
+        with server.accept()[0] as peer:
+            peer.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+    assert select.select([sock], [], [], 10)[0]
+    sock.setblocking(False)
+    context, closed = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), []
+    context.check_hostname = False
+
+    def hang_up(own):
+        closed.append(own.fileno())
+        own.close()
+
+    async def connect():
+        await connect_tls(asyncio.get_running_loop(), sock, context, None, hang_up, server_side=False)
+
+    number = sock.fileno()
+    with pytest.raises(ConnectionResetError):
+        asyncio.run(connect())
+    gc.collect()
+    assert closed == [number]
