@@ -52,7 +52,7 @@ WORK_SECONDS: Final = 12.0
 QUICK_WORK_SECONDS: Final = 5.0
 WORK_DETECTS: Final = 7  # A slow machine gets a longer `detect`, and the work lasts at least so many times as long.
 KILL_AFTER: Final = 1 / 3  # of that time
-BEGIN_SECONDS: Final = 30.0  # for the first acknowledgement of every writer
+BEGIN_SECONDS: Final = 120.0  # Nine programs start at once, which takes long on one slow processor.
 JOB_SECONDS: Final = 120.0
 EXIT_SECONDS: Final = 10.0
 
