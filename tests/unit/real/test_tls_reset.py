@@ -9,7 +9,9 @@ import struct
 
 import pytest
 
+from corral.real.net.stream import MessageStream
 from corral.real.net.tls import connect_tls
+from corral.real.turn import Turn
 
 
 def test_a_socket_that_was_reset_is_closed_with_the_error():
@@ -27,7 +29,9 @@ def test_a_socket_that_was_reset_is_closed_with_the_error():
         own.close()
 
     async def connect():
-        await connect_tls(asyncio.get_running_loop(), sock, context, None, hang_up, server_side=False)
+        loop = asyncio.get_running_loop()
+        stream = MessageStream(Turn(loop), lambda _error, _where: None, set())
+        await connect_tls(loop, sock, context, stream, hang_up, server_side=False)
 
     number = sock.fileno()
     with pytest.raises(ConnectionResetError):
