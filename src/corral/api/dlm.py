@@ -85,16 +85,16 @@ class LockInfo(msgspec.Struct, array_like=True, gc=False):
     When an application writes into a value under a lock that it keeps, that lock is informed.
     """
 
-    member: MemberId
-    client: int
+    member: MemberId  # of the holder
+    client: int  # the client's number on that member
     lock: int
-    owner: int
+    owner: int  # as in Request
     state: int
-    granted: int
-    requested: int
-    token: int
-    range: tuple[int, int] | None = None
-    requested_range: tuple[int, int] | None = None
+    granted: int  # the mode that it holds
+    requested: int  # the mode for which it waits
+    token: int  # of the last grant
+    range: tuple[int, int] | None = None  # that of the granted mode
+    requested_range: tuple[int, int] | None = None  # that of the requested mode
     informed: bool = True
 
 
@@ -106,13 +106,13 @@ class ResourceInfo(msgspec.Struct, array_like=True, gc=False):
 
     name: bytes
     master: MemberId | None
-    granted: int
-    converting: int
-    waiting: int
-    value: bytes
-    value_valid: bool
+    granted: int  # locks on the granted queue
+    converting: int  # locks on the convert queue
+    waiting: int  # locks on the wait queue
+    value: bytes  # the value block; empty: none
+    value_valid: bool  # whether the value block is valid
     sequence: int
-    locks: list[LockInfo]
+    locks: list[LockInfo]  # those that the query selects
 
 
 class LockWaits(msgspec.Struct, array_like=True, gc=False):
@@ -126,7 +126,7 @@ class LockWaits(msgspec.Struct, array_like=True, gc=False):
 
     lock: int
     resource: bytes
-    mode: int
+    mode: int  # requested
     waited_ns: int
     blockers: list[LockInfo]
     others: int = 0
@@ -140,12 +140,12 @@ class WaitInfo(msgspec.Struct, array_like=True, gc=False):
     `intended` is set for the flag NODLCKWT, with which a program says that a long wait is no fault.
     """
 
-    member: MemberId
+    member: MemberId  # of the client
     lock: int
     operation: int
     resource: bytes
-    mode: int
-    master: MemberId | None
+    mode: int  # requested
+    master: MemberId | None  # None: not known yet
     waited_ns: int
     breakable: bool = False
     program: str = ""
@@ -157,12 +157,12 @@ class BlockerInfo(msgspec.Struct, array_like=True, gc=False):
     any, the owner works or has forgotten the lock. `held_ns` -1: its member did not report it. `queued`: it blocks the
     request only through an earlier one in the queue."""
 
-    member: MemberId
-    lock: int
-    mode: int
+    member: MemberId  # of the holder
+    lock: int  # as in WaitInfo
+    mode: int  # granted
     queued: bool
     held_ns: int = -1
-    program: str = ""
+    program: str = ""  # as in WaitInfo
     waits: list[int] = []
 
 
@@ -184,8 +184,8 @@ class ResourceUse(msgspec.Struct, array_like=True, gc=False):
     counted_ns: int
     waited_ns: int
     waiting: int
-    mode: int = IV
-    holders: list[int] = []
+    mode: int = IV  # IV: none
+    holders: list[int] = []  # at most 32
 
 
 class SpaceState(msgspec.Struct, frozen=True):
@@ -209,12 +209,12 @@ class Completion(msgspec.Struct, array_like=True, gc=False):
     `report` answers a query.
     """
 
-    status: int
-    flags: int
+    status: int  # 0, a negative errno, -0x10001 (cancelled) or -0x10002 (unlocked)
+    flags: int  # DEMOTED, VALNOTVALID, ALTMODE
     mode: int
     value: bytes
     value_valid: bool
-    token: int
+    token: int  # of the last grant
     report: ResourceInfo | None = None
 
 
@@ -246,10 +246,10 @@ class Request(msgspec.Struct, array_like=True, gc=False):
 
     op: str
     resource: bytes = b""
-    mode: int = NL
+    mode: int = NL  # requested
     flags: int = 0
     lock: int = 0
-    value: bytes | None = None
+    value: bytes | None = None  # the value block to write; None: none given
     owner: int = 0
     timeout_ns: int = 0  # 0: none
     range: tuple[int, int] | None = None

@@ -28,8 +28,8 @@ class Event(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
     id: int
     topic: str
     data: bytes
-    priority: int
-    node: int
+    priority: int  # 0 to 3, 0 first
+    node: int  # of the publisher
     pid: int
     at: Annotated[float, msgspec.Meta(ge=0, le=1e11)]
 

@@ -51,8 +51,8 @@ class GroupChange(NamedTuple):
 
     position: int
     members: tuple[GroupMember, ...]
-    joined: tuple[GroupMember, ...]
-    left: tuple[Departure, ...]
+    joined: tuple[GroupMember, ...]  # the members that this change adds
+    left: tuple[Departure, ...]  # those that it removes, each with the reason
     quorate: bool
     transitional: bool
 

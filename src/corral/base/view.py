@@ -59,13 +59,13 @@ class QuorumRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     version: ViewId
     voters: tuple[tuple[NodeId, int], ...]
     expected: int
-    lease_ns: Nanoseconds
+    lease_ns: Nanoseconds  # the length of the lease
     tie_breaker: tuple[NodeId, ...] = ()
     disk: str = ""
     number: int = 0
-    configuration: bytes = b""
-    two_node: bool = False
-    last_man_standing: bool = False
+    configuration: bytes = b""  # a StoredConfiguration, compressed with zlib; at most 128 KiB
+    two_node: bool = False  # One of two nodes may continue alone.
+    last_man_standing: bool = False  # The coordinator withholds the votes of absent nodes.
     withheld: tuple[tuple[NodeId, int], ...] = ()
     retired: tuple[NodeId, ...] = ()
     next: "QuorumRecord | None" = None

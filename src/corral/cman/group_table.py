@@ -25,28 +25,29 @@ class Participant(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A participant, as its join announced it."""
 
     member: MemberId
-    address: str
-    ticket: bytes
+    address: str  # as in Join
+    ticket: bytes  # as in Join
     process: ProcessId
 
 
 class PackedGroup(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One group. `members` is participant, slot, participant, slot ...; `baseline` is name, slot ...; `left` is names.
-    Participants and names are given by their index in the table."""
+    """The fields of a ServiceGroup, with indexes into its PackedTable in place of the members."""
 
     name: str
-    level: int
-    number: int
-    slots: int
-    members: tuple[Number, ...]
-    baseline: tuple[Number, ...]
-    left: tuple[Number, ...]
+    level: int  # as in Join
+    number: int  # its port on the wire
+    slots: int  # as in Join
+    members: tuple[Number, ...]  # index in `participants`, slot, and so on
+    baseline: tuple[Number, ...]  # index in `names`, slot, and so on
+    left: tuple[Number, ...]  # indexes in `names`
 
 
 class PackedTable(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    participants: tuple[Participant, ...]
-    names: tuple[MemberId, ...]
-    rows: tuple[PackedGroup, ...]
+    """All service groups, in at most TABLE_MAX bytes."""
+
+    participants: tuple[Participant, ...]  # each one once, even if it is in many groups
+    names: tuple[MemberId, ...]  # members to which the rows refer by index
+    rows: tuple[PackedGroup, ...]  # one for each group
 
 
 CODEC: Final[Codec[PackedTable]] = Codec((PackedTable,))

@@ -26,23 +26,23 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     member: MemberId
     slot: int
-    address: str
-    ticket: bytes
+    address: str  # as in Join
+    ticket: bytes  # as in Join
     process: ProcessId
 
 
 class ServiceGroup(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One service group. `number` is its port on the wire. `baseline` holds, with their slots, the members of its last
-    finished round and the members that have joined and failed since; `failed`, `joined` and `left` of the next round
-    are counted from it. `left` holds the members that have left cleanly since."""
+    """One service group."""
 
     name: str
-    level: int
-    number: int
-    slots: int
+    level: int  # as in Join
+    number: int  # its port on the wire
+    slots: int  # as in Join
     members: tuple[Entry, ...]
+    # the members of its last finished round, and those that have joined and failed since. `failed`, `joined` and `left`
+    # of the next round are counted from it.
     baseline: tuple[Slotted, ...]
-    left: tuple[MemberId, ...]
+    left: tuple[MemberId, ...]  # members that have left cleanly since
 
     @property
     def stack(self) -> str:

@@ -15,23 +15,22 @@ from corral.wire.codec import Codec
 
 
 class Begin(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
-    """The coordinator announces to all that `round` of `group` begins. For FENCE, `group` is None and the last three
-    fields are set."""
+    """The coordinator announces to all members that a round of a group begins."""
 
     view: ViewId
-    sequence: int
+    sequence: int  # counts the coordinator's Begins for groups in this view from 1; 0 for the fencing round
     round: Round
-    group: ServiceGroup | None
-    clean: tuple[NodeIncarnation, ...] = ()
-    startup: bool = False
-    absent: tuple[NodeId, ...] = ()
+    group: ServiceGroup | None  # the group after the change that causes the round; None for the fencing round
+    clean: tuple[NodeIncarnation, ...] = ()  # in the fencing round, the members that did not leave participants behind
+    startup: bool = False  # in the fencing round: the cluster forms for the first time
+    absent: tuple[NodeId, ...] = ()  # in the fencing round, the configured nodes that are not members
 
 
 class Done(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
     """A member reports to the coordinator that all participants of its node in the group have started."""
 
     view: ViewId
-    round: int
+    round: int  # number of the round
     group: str
 
 
@@ -39,7 +38,7 @@ class Finish(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3):
     """The coordinator announces to all that every member has started."""
 
     view: ViewId
-    round: int
+    round: int  # number of the round
     group: str
 
 
@@ -49,47 +48,53 @@ class Join(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=4):
 
     view: ViewId
     group: Annotated[str, msgspec.Meta(max_length=SERVICE_GROUP_MAX)]
-    level: int
-    slots: int
-    member: MemberId
-    address: Annotated[str, msgspec.Meta(max_length=ADDRESS_MAX)]
-    ticket: bytes
+    level: int  # groups of one stack recover in the order of their levels, the lowest first
+    slots: int  # how many members the group can have
+    member: MemberId  # the participant
+    address: Annotated[str, msgspec.Meta(max_length=ADDRESS_MAX)]  # where it listens
+    ticket: bytes  # the member shows it when a session opens
     process: ProcessId
-    reached: tuple[MemberId, ...] | None = None  # Their ports were tested. A version without PORT_TESTS tests none.
+    # the members whose ports were tested, in both directions; None: a version without PORT_TESTS, which tests none
+    reached: tuple[MemberId, ...] | None = None
 
 
 class Depart(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=5):
-    """A participant has left `group` (clean), or is *gone* (not clean; then from every group, and `group` is empty)."""
+    """A participant has left a group, or is *gone*."""
 
     view: ViewId
-    group: str
+    group: str  # empty: every group, because the process is gone
     member: MemberId
-    clean: bool
+    clean: bool  # it left by itself; False: it has failed
 
 
 class Refuse(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=6):
+    """The coordinator answers that a request has no effect."""
+
     view: ViewId
     group: str
     member: MemberId
     departure: bool  # a Depart is refused because the participant is not a member; otherwise a Join is
-    reason: str
-    untested: tuple[Entry, ...] = ()  # The join lacks these members in `reached`, and may come again with them.
+    reason: str  # for an operator
+    # the members of the group that `reached` lacks. The node tests them, and sends the Join again.
+    untested: tuple[Entry, ...] = ()
 
 
 class Unreachable(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=7):
-    """A report that `member` has lost its session to `peer` in `group` (down), or has a new one."""
+    """A member of a group has lost its session to another one, or has a new one."""
 
     view: ViewId
     group: str
-    member: MemberId
-    peer: MemberId
-    down: bool
+    member: MemberId  # the one that reports it
+    peer: MemberId  # the other end of the session
+    down: bool  # the session is lost; False: there is a new one
 
 
 class Evict(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=8):
+    """A participant must end."""
+
     view: ViewId
     member: MemberId
-    reason: str
+    reason: str  # for an operator
 
 
 class Noted(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=9):
@@ -105,40 +110,38 @@ CODEC: Codec[RecoveryMessage] = Codec((Begin, Done, Finish, Join, Depart, Refuse
 
 
 class NodeProcesses(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The known processes of one incarnation. The `process` agent must kill each of them and wait until it is gone."""
+    """The processes of one incarnation. The `process` agent must kill each of them and wait until it is gone."""
 
     node: NodeIncarnation
-    processes: tuple[ProcessId, ...]
+    processes: tuple[ProcessId, ...]  # those that are known
 
 
 class WatchdogLimit(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The time after the end of a node's lease within which all its writers end, as known in the quorate view of
-    `epoch`. A limit of 0 means that the node promises nothing."""
+    """The promise of a node with a watchdog."""
 
     node: NodeId
-    epoch: int
+    epoch: int  # of the newest quorate view with that node; the entry with the highest one counts
+    # All writers of the node end within this time after the end of its lease; 0: it promises nothing.
     limit_ns: Nanoseconds
 
 
 class Prepared(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The preparations for fencing that all writers of an incarnation had in the quorate view of `epoch`. None means
-    that it had no writer (`fence/preparations.py`)."""
+    """The preparations for fencing of one incarnation (`fence/preparations.py`)."""
 
     member: NodeIncarnation
-    epoch: int
-    preparations: tuple[str, ...] | None
+    epoch: int  # of the quorate view in which it has reported
+    preparations: tuple[str, ...] | None  # those that all its writers had; None: it had no writer
 
 
 class RecoveryState(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The state that each node keeps on disk: the highest round begun; and, of the members of the newest active view
-    and of the views accepted since, the ones that were fenced (or whose fencing was averted) and the processes of the
-    others."""
+    """The state that each node keeps on disk, in the file `lift`."""
 
-    round: int = 0
+    round: int = 0  # the highest round begun
+    # members of the newest active view and of views accepted since that were fenced, or whose fencing was averted
     fenced: tuple[NodeIncarnation, ...] = ()
-    identities: tuple[NodeProcesses, ...] = ()
-    watchdogs: tuple[WatchdogLimit, ...] = ()  # See watchdogs.py.
-    prepared: tuple[Prepared, ...] = ()  # See preparations.py.
+    identities: tuple[NodeProcesses, ...] = ()  # the processes of the other members of these views
+    watchdogs: tuple[WatchdogLimit, ...] = ()  # one for each node that has ever promised a time (watchdogs.py)
+    prepared: tuple[Prepared, ...] = ()  # one for each incarnation that has reported a writer and is not fenced
 
 
 GROUP_SERVICE = 1
@@ -148,16 +151,18 @@ KEY_SERVICE = 2
 class Attachment(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The state that a member adds to its promise. Every member of the new view receives all attachments."""
 
-    state: RecoveryState
-    process: ProcessId
-    table_view: ViewId
-    table_sequence: int
-    last_number: int
-    table: bytes  # group_table
+    state: RecoveryState  # that of this member
+    process: ProcessId  # the corrald
+    table_view: ViewId  # the view in which the table changed last
+    table_sequence: int  # that of the Begin that changed it
+    last_number: int  # the last port number that a group was given
+    table: bytes  # a PackedTable (group_table.py)
     services: int = 0  # bits for the services of this corrald besides cman and fence: GROUP_SERVICE, KEY_SERVICE
-    fence_digest: bytes = b""  # of its [fence] table; empty in versions without FENCE_CHECKS
-    watchdog_ns: Nanoseconds = 0  # This incarnation promises this limit (see WatchdogLimit).
-    preparations: tuple[str, ...] | None = None  # See Prepared.
+    # HMAC-SHA256 of this node's [fence] table, keyed with the text of the cluster's uuid. The table is JSON with sorted
+    # keys, devices sorted by name, and no default values. It is empty in versions without FENCE_CHECKS.
+    fence_digest: bytes = b""
+    watchdog_ns: Nanoseconds = 0  # the limit that this incarnation promises (see WatchdogLimit); 0 without a watchdog
+    preparations: tuple[str, ...] | None = None  # as in Prepared
 
 
 STATE_CODEC: Codec[RecoveryState] = Codec((RecoveryState,))

@@ -38,18 +38,19 @@ ATTACHMENT_MAX: Final = 96 << 10  # a proposal carries the attachments of all me
 
 
 class Heartbeat(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
-    """The periodic message to a peer. `ack`: the newest counter received (for links). `echo`: the same, but only for
-    living members of the newest view that the sender has accepted (for the lease). `held_us`: the time from the arrival
-    of the counter in `ack` to this heartbeat, with which the receiver knows the round-trip time; 0: not measured."""
+    """The periodic message to a peer."""
 
-    counter: int
-    to: Incarnation
-    ack: int
+    counter: int  # rises with each heartbeat
+    to: Incarnation  # incarnation of the receiver
+    ack: int  # the newest counter received from the receiver, which keeps the link up
+    # the same, but only for living members of the newest view that the sender has accepted; it extends the lease
     echo: int
-    up: tuple[NodeId, ...]
-    accepted: ViewId
-    installed: ViewId
-    flags: int
+    up: tuple[NodeId, ...]  # the nodes to which the sender has a link
+    accepted: ViewId  # the newest view that the sender has accepted
+    installed: ViewId  # the newest view that it has installed
+    flags: int  # the flags of the sender, from WILLING to EXPLAINS
+    # the time from the arrival of `ack` to this heartbeat, from which the receiver knows the round-trip time; 0: not
+    # measured
     held_us: int = 0
 
 
@@ -57,18 +58,20 @@ HEARTBEATS: Final[Codec[Heartbeat]] = Codec([Heartbeat])
 
 
 class NodeState(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
-    """Sent instead of heartbeats when another cluster's membership is below: the links and flags of the sender."""
+    """Replaces the heartbeats when another cluster's membership decides. It is the first message of each session, and
+    is sent again when it changes."""
 
-    up: tuple[NodeId, ...]
-    flags: int
+    up: tuple[NodeId, ...]  # the nodes to which the sender has a link
+    flags: int  # as in Heartbeat
 
 
 class Probe(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
-    """Asks whether the receiver's corrald runs. The next one follows only after an Alive or a NodeState."""
+    """Asks whether the receiver's corrald runs. It is sent only to a node whose NodeState in this session has the flag
+    ANSWERS, and the next one follows only after an Alive or a NodeState of that node."""
 
 
 class Alive(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3):
-    """The answer to a Probe."""
+    """The answer to a Probe. It extends no lease."""
 
 
 PresenceMessage = NodeState | Probe | Alive
@@ -78,76 +81,88 @@ NODE_STATES: Final[Codec[PresenceMessage]] = Codec([NodeState, Probe, Alive])
 class Status(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
     """The first message of every session. Also sent to the nodes that an installed view leaves out."""
 
-    promised: ViewId
-    installed: ViewId
+    promised: ViewId  # the highest view id that the sender has promised
+    installed: ViewId  # its installed view
     newest: View | None  # the newest quorate view that any node has accepted, as far as the sender knows
     known: Incarnation  # the receiver's highest incarnation in any view that the sender has accepted
     since: int = 0  # epoch of the first such view
-    record: QuorumRecord | None = None  # only one that has been changed
+    record: QuorumRecord | None = None  # the sender's record, unless it is one that every version understands
     accepted: ViewId = NO_VIEW  # the newest quorate view that the sender has accepted, if it has memory
-    outage_ms: int = 0  # how long the sender has been without a quorum, at the start of a session
+    outage_ms: int = 0  # at the start of a session, how long the sender has been without a quorum, up to `rejoin`
 
 
 class Prepare(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
-    epoch: int
-    members: tuple[NodeIncarnation, ...]
+    """A coordinator sends this to the nodes that it proposes as members."""
+
+    epoch: int  # of the proposed view
+    members: tuple[NodeIncarnation, ...]  # the proposed members
 
 
 class Promise(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3):
-    epoch: int
+    """The answer to a Prepare, after the sender has stopped its services."""
+
+    epoch: int  # of the Prepare
     accepted: tuple[View, ...]  # quorate views accepted: the newest active one and all later ones, oldest first
     left: tuple[NodeIncarnation, ...]  # clean leavers since the newest active view
-    installed: ViewId
-    active: ViewId
-    record: QuorumRecord | None
-    flags: int
-    attachment: bytes
+    installed: ViewId  # the newest view that the sender has installed
+    active: ViewId  # the newest active view that it knows
+    record: QuorumRecord | None  # the quorum record that it holds; None: it has no memory
+    flags: int  # as in Heartbeat
+    attachment: bytes  # an Attachment of at most ATTACHMENT_MAX bytes
 
 
 class Nack(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=4):
-    epoch: int
-    promised: ViewId
-    reason: int
+    """The refusal of a Prepare."""
+
+    epoch: int  # of the Prepare
+    promised: ViewId  # the highest view id that the sender has promised
+    reason: int  # one of the reasons from PROMISED to WAIT
 
 
 class Carried(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The flags and the attachment of one member of a view."""
 
     member: NodeIncarnation
-    flags: int
-    attachment: bytes
+    flags: int  # as in Heartbeat
+    attachment: bytes  # as in its Promise
 
 
 class Propose(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=5):
+    """The coordinator sends this when all have promised."""
+
     view: View
-    record: QuorumRecord
-    carried: tuple[Carried, ...]
+    record: QuorumRecord  # the quorum record that is valid from this view on
+    carried: tuple[Carried, ...]  # one part for each member
     accepted: tuple[View, ...]  # the accepted views of all promises
-    left: tuple[NodeIncarnation, ...]
+    left: tuple[NodeIncarnation, ...]  # the clean leavers of all promises
     active: ViewId  # the newest active view that any member knows
 
 
 class Accept(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=6):
+    """The answer to a Propose, after the sender has written the view to its disk."""
+
     id: ViewId
 
 
 class Install(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=7):
+    """The coordinator sends this when all have accepted."""
+
     id: ViewId
 
 
 class Reform(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=8):
-    """A node reports to the coordinator that it is stopped by this promise, or (`broken`) that a session between two
-    members has broken."""
+    """Asks the coordinator to form another view."""
 
-    promised: ViewId
-    broken: bool
+    promised: ViewId  # the promise that stops the sender
+    broken: bool  # a session between two members has broken
 
 
 class Leaving(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=9):
     """The sender's participants are gone: the next view should leave it out and not count it as a victim."""
 
-    incarnation: Incarnation
-    lease_unused: bool = False  # The sender has given up its lease, so the next view need not wait for its end.
+    incarnation: Incarnation  # of the sender
+    # Neither the sender nor a client of it uses its lease any more, so the next view need not wait for its end.
+    lease_unused: bool = False
 
 
 class Removed(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=10):
@@ -157,17 +172,18 @@ class Removed(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=10):
 
 
 class Request(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=11):
-    """Asks the coordinator to change the quorum record. The request ends with `view`, whose members have checked it."""
+    """Asks the coordinator to change the quorum record. It is sent only if all members have the flag CHANGES."""
 
-    view: ViewId
-    record: QuorumRecord
+    view: ViewId  # the view whose members have checked the change; the request ends with it
+    record: QuorumRecord  # the next record
 
 
 class KeptOut(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=12):
-    """The sender lets none of these nodes join, because a fence agent works on them. This holds until its next KeptOut,
-    or the end of the session."""
+    """Names to all peers the nodes that the sender keeps out. This holds until its next KeptOut, or the end of the
+    session, and may overtake the first Status. It becomes empty when a node without the flag EXPLAINS gets a link to
+    the sender; such a node counts it as an invalid message."""
 
-    nodes: tuple[NodeId, ...]
+    nodes: tuple[NodeId, ...]  # The sender lets none of them join, because a fence agent works on them.
 
 
 Message = (
@@ -182,7 +198,8 @@ MESSAGES: Final[Codec[Message]] = Codec(
 
 
 class Started(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
-    """A new incarnation has begun. Durable before any of its messages leaves the node."""
+    """A new incarnation has begun. Durable before any of its messages leaves the node. A compacted log has up to 64 of
+    the newest ones. The first of them precedes RecordHeld, and is 0 if the node has had no others."""
 
     incarnation: Incarnation
 
@@ -192,26 +209,34 @@ class CleanStop(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
 
 
 class RecordHeld(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3):
-    """The valid quorum record. A node that holds one has memory."""
+    """A node that holds a quorum record has memory."""
 
-    record: QuorumRecord
+    record: QuorumRecord  # the valid one
 
 
 class PromisedView(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=4):
+    """This node has promised the view."""
+
     id: ViewId
 
 
 class AcceptedView(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=5):
+    """This node has accepted the view."""
+
     view: View
-    left: tuple[NodeIncarnation, ...] = ()
-    active: ViewId = NO_VIEW
+    left: tuple[NodeIncarnation, ...] = ()  # as in Propose
+    active: ViewId = NO_VIEW  # as in Propose
 
 
 class InstalledView(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=6):
+    """This node has installed the view."""
+
     id: ViewId
 
 
 class ActiveView(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=7):
+    """The view has become active."""
+
     id: ViewId
 
 
@@ -219,20 +244,20 @@ class ExcludedBy(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=8):
     """The next incarnation must wait until its links were up for `recover`, or the quorum needs it. An installed view
     clears this."""
 
-    id: ViewId
+    id: ViewId  # the view that left this node out
 
 
 class Forgotten(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=9):
-    """Other nodes know this incarnation of this node, which it does not remember: its memory is lost."""
+    """Other nodes know an incarnation of this node that it does not remember: its memory is lost."""
 
-    known: Incarnation
+    known: Incarnation  # that incarnation
 
 
 class Known(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=10):
-    """The highest incarnation of each node in any accepted view, and the epoch of that view. Only in compacted logs."""
+    """The incarnations that this node knows. Only a compacted log has this record."""
 
-    incarnations: tuple[NodeIncarnation, ...]
-    since: tuple[int, ...] = ()
+    incarnations: tuple[NodeIncarnation, ...]  # the highest one of each node in any accepted view
+    since: tuple[int, ...] = ()  # for each of them, the epoch of the first view with it
 
 
 Record = (

@@ -83,62 +83,62 @@ CLOSE_PROTOCOL: Final = 5  # the peer has broken the protocol
 
 
 class Hello(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=frame.HELLO):
-    """The first frame of the side that connects. `attempt` rises with every connection that a process tries, and
-    becomes the number of the session when `resume` is 0. A `target.incarnation` of 0 accepts any incarnation.
-    `address` is the sender's own on the link of this connection."""
+    """The first frame of the side that connects."""
 
-    cluster: Name
-    uuid: Uuid
-    me: MemberId
-    target: MemberId
-    ticket: Ticket
+    cluster: Name  # name of the cluster
+    uuid: Uuid  # the cluster's uuid
+    me: MemberId  # the caller; its node is the certificate's
+    target: MemberId  # the expected called side; incarnation 0 accepts any incarnation
+    ticket: Ticket  # the caller's ticket; empty for a corrald
+    # rises with every connection that a process tries, from 1. It becomes the number of the session when `resume` is 0.
+    # In a probe it is the caller's last one.
     attempt: Number
-    resume: Number
-    received: Number
-    version_min: Number
-    version_max: Number
-    compatible: Number
-    read_only_compatible: Number
-    incompatible: Number
-    key_half: KeyHalf
-    process: ProcessId | None = None
-    address: Address = ""
+    resume: Number  # session to go on with; 0: a new one
+    received: Number  # the last message that the sender has in the session to resume; otherwise 0
+    version_min: Number  # lowest frame version the caller speaks
+    version_max: Number  # the highest one
+    compatible: Number  # a mask of the FEATURE_* bits; unknown ones are ignored
+    read_only_compatible: Number  # a mask of features without a meaning yet
+    incompatible: Number  # a mask of features; unknown bits mean REFUSE
+    key_half: KeyHalf  # the caller's half of the datagram keys
+    process: ProcessId | None = None  # the caller's; None: unknown
+    address: Address = ""  # the sender's own address on the link of this connection; empty: unknown
 
 
 class Welcome(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=frame.WELCOME):
-    """Accepts a HELLO: the connection now carries `session`. Messages up to `received` need not be sent again."""
+    """Accepts a HELLO: the connection now carries a session."""
 
-    cluster: Name
-    uuid: Uuid
-    me: MemberId
-    ticket: Ticket
-    attempt: Number
-    session: Number
-    received: Number
-    version: Number
-    compatible: Number
-    read_only_compatible: Number
-    incompatible: Number
-    key_half: KeyHalf
-    process: ProcessId | None = None
+    cluster: Name  # name of the cluster
+    uuid: Uuid  # the cluster's uuid
+    me: MemberId  # the called side, with its incarnation
+    ticket: Ticket  # the called side's ticket
+    attempt: Number  # as in the HELLO it answers
+    session: Number  # as in the header
+    received: Number  # The caller's messages up to this number have arrived, and need not be sent again.
+    version: Number  # frame version both use from here on
+    compatible: Number  # as in HELLO
+    read_only_compatible: Number  # as in HELLO
+    incompatible: Number  # as in HELLO
+    key_half: KeyHalf  # the called side's half of the datagram keys
+    process: ProcessId | None = None  # the called side's; None: unknown
 
 
 class Refuse(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=frame.REFUSE):
-    """Refuses a HELLO: this connection carries no session. `me` may show the caller a newer incarnation of the
-    answering node. `known` (with INCARNATION, otherwise 0) is a newer incarnation of the caller's own node, which the
-    caller has forgotten."""
+    """Refuses a HELLO: this connection carries no session."""
 
-    code: Number
-    me: MemberId
-    reason: Text
+    code: Number  # one of REFUSALS; an unknown one is treated like any but WAIT, TARGET and SESSION
+    me: MemberId  # the answering process, which may show the caller a newer incarnation of that node
+    reason: Text  # for an operator
+    # with INCARNATION, the newest incarnation of the caller's own node that the answering process knows, and which the
+    # caller has forgotten; otherwise 0
     known: Number = 0
 
 
 class Close(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=frame.CLOSE):
     """The session named in the header is over."""
 
-    code: Number
-    reason: Text
+    code: Number  # one of the CLOSE_* reasons
+    reason: Text  # for an operator
 
 
 BODIES: Final = {frame.HELLO: Hello, frame.WELCOME: Welcome, frame.REFUSE: Refuse, frame.CLOSE: Close}

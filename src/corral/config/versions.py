@@ -4,13 +4,13 @@ import msgspec
 
 
 class Revision(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One version of the configuration. `text` has no secrets."""
+    """One version of the configuration."""
 
-    version: int
-    wall_seconds: int
-    author: str
-    summary: str
-    text: str
+    version: int  # its number
+    wall_seconds: int  # the time of the change, in seconds since 1970
+    author: str  # the user that has made the change
+    summary: str  # a description of the change
+    text: str  # that version as TOML, without secrets
 
 
 class PastVersion(msgspec.Struct, frozen=True):

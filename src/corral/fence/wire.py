@@ -20,31 +20,34 @@ Count = Annotated[int, msgspec.Meta(ge=0, le=(1 << 53))]
 
 
 class VictimDone(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
-    """A report that `victim` can do no harm any more; `by` is the node that learned it first."""
+    """A report that the victim can do no harm any more."""
 
-    round: Count
-    victim: NodeIncarnation
+    round: Count  # number of the round
+    victim: NodeIncarnation  # Incarnation 0 stands for every incarnation from before this cluster started.
+    # 1 an agent, 2 it joined again cleanly, 3 an operator's confirmation, 4 another system, 5 it is a witness
     how: Annotated[int, msgspec.Meta(ge=1, le=5)]
+    # 0 none, 1 the power is off, 2 its processes have ended, 3 the storage refuses its writes, 4 its watchdog must have
+    # fired, 5 an operator's word
     proof: Annotated[int, msgspec.Meta(ge=0, le=5)]
-    method: Text
-    agent: Text
-    by: NodeId
-    duration_ns: Nanoseconds
-    text: Text
-    wall_seconds: Count
+    method: Text  # name of the method in the configuration
+    agent: Text  # name of the fence agent
+    by: NodeId  # the node that learned it first
+    duration_ns: Nanoseconds  # how long the fencing took
+    text: Text  # output of the agent, or the operator's text
+    wall_seconds: Count  # time of day, in seconds since 1970
 
 
 class TurnFailed(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
-    """Each of the sender's methods has failed once, or it has stopped for a new view. Turn `turn` is over, and the next
-    member in the order continues."""
+    """Each of the sender's methods has failed once, or it has stopped for a new view. The next member in the order
+    continues."""
 
     round: Count
     victim: NodeIncarnation
-    turn: Count
-    text: Text
-    operator: bool | None = (
-        None  # the last method waits for a person; None: the sender is of a version without FENCE_CHECKS
-    )
+    turn: Count  # number of the turn that is over
+    text: Text  # the last error
+    # The last method has not failed, but waits for a person. A version without FENCE_CHECKS sends None, and then a text
+    # that begins with "waiting for " means that.
+    operator: bool | None = None
 
 
 def waits_for_operator(message: TurnFailed) -> bool:
@@ -58,8 +61,8 @@ class Attempting(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3):
 
     round: Count
     victim: NodeIncarnation
-    turn: Count
-    method: Text
+    turn: Count  # number of the turn
+    method: Text  # as in VictimDone
 
 
 class FencePlease(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=4):
@@ -67,7 +70,7 @@ class FencePlease(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=4)
 
     round: Count
     victim: NodeIncarnation
-    reason: Text
+    reason: Text  # for an operator
 
 
 class HistoryQuery(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=5):
@@ -77,10 +80,10 @@ class HistoryQuery(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=5
 
 
 class HistoryReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=6):
-    """Oldest first."""
+    """The answer to a HistoryQuery."""
 
     round: Count
-    facts: Annotated[list[VictimDone], msgspec.Meta(max_length=HISTORY_REPLY_MAX)]
+    facts: Annotated[list[VictimDone], msgspec.Meta(max_length=HISTORY_REPLY_MAX)]  # oldest first
 
 
 Message = VictimDone | TurnFailed | Attempting | FencePlease | HistoryQuery | HistoryReply

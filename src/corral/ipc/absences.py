@@ -14,21 +14,19 @@ Seat = tuple[int, int, int]  # node, incarnation and number of a member
 
 
 class Ask(msgspec.Struct, frozen=True, array_like=True):
-    """`newcomer`: the seat of the sender in that group, if it has never had the content. `passes`: the content goes on
-    without the absent members. `begins`: it begins empty now, so they are not awaited any more."""
+    """Asks the corralds for the absent members of a recipe."""
 
-    group: str
-    newcomer: Seat | None
-    passes: bool
-    begins: bool
+    group: str  # of the recipe
+    newcomer: Seat | None  # the sender in that group, if it has never had the content
+    passes: bool  # the content goes on without the absent members
+    begins: bool  # it begins empty now, so they are not awaited any more
 
 
 class Absent(msgspec.Struct, frozen=True, array_like=True):
-    """A member that has lost its corrald `seconds` ago. `awaited`: it may come back. `passed`: the content has gone
-    on without it. The answer to an Ask is an array of these."""
+    """A member that has lost its corrald. The answer to an Ask is an array of these."""
 
-    seat: Seat
-    pid: int
-    seconds: float
-    awaited: bool
-    passed: bool
+    seat: Seat  # of that member
+    pid: int  # its process
+    seconds: float  # since that loss
+    awaited: bool  # it may come back
+    passed: bool  # the content has gone on without it

@@ -154,7 +154,7 @@ class MembershipState(msgspec.Struct, frozen=True, kw_only=True):
     waits_for: str
     cause: PackedCause = None
     fence_setup: FenceSetup | None = None
-    closed_ports: list[ClosedPort] = []  # Joins of this node have found these lately.
+    closed_ports: list[ClosedPort] = []  # Joins of this node have found these in the last 15 minutes.
     outside_ports: list[OutsidePort] = []
     nodes: list[ConfiguredNode]
     config_version: int | None = None  # This is None for a corrald that cannot change while it runs.
@@ -208,8 +208,8 @@ class HostStanding(msgspec.Struct, frozen=True):
     """The facts of `api.host.HostState`."""
 
     lease: bool
-    isolated: float
-    proofs: list[str]
+    isolated: float  # seconds since the node last had a lease, or saw its key on all its disks
+    proofs: list[str]  # those of its fence methods
     standby: bool
 
 
@@ -343,7 +343,7 @@ class ParticipantSettings(msgspec.Struct, frozen=True):
     participants: str
     certificates: str
     one_host: bool = True  # versions without GROUPS behave like this
-    poll: bool = True
+    poll: bool = True  # the option of cluster.toml
 
 
 # --- a whole node ----------------------------------------------------------------------------------------------------
@@ -351,7 +351,8 @@ class ParticipantSettings(msgspec.Struct, frozen=True):
 
 class NodeState(msgspec.Struct, frozen=True, kw_only=True):
     """Everything that the tools show of one node. Its size is bounded, because every node sends it to every tool. The
-    service groups are left out, because all members have the same ones, and `fencing.history` has only the last fences.
+    service groups are left out, because all members have the same ones, and `fencing.history` has only the last 8
+    fences.
 
     The deadlocks and waits lack those of the participants in `silent`, which did not answer in time, and those in
     `older`, whose version answers no questions. Both lists hold pids."""
@@ -362,9 +363,9 @@ class NodeState(msgspec.Struct, frozen=True, kw_only=True):
     participants: list[ParticipantState]
     silent: list[int] = []
     older: list[int] = []
-    deadlocks: list[StandingDeadlock] = []
-    lock_waits: list[LongLockWait] = []  # the longest first
-    disk_waits: list[DiskWait] = []
+    deadlocks: list[StandingDeadlock] = []  # at most 16
+    lock_waits: list[LongLockWait] = []  # the 16 longest above 1 s, the longest first
+    disk_waits: list[DiskWait] = []  # those above 100 ms
     service_waits: list[ServiceWait] = []  # the longest first
     disks: list[MountDisk] = []
     condition: NodeCondition | None = None

@@ -186,7 +186,7 @@ class MountCondition(msgspec.Struct, frozen=True, kw_only=True):
     marked_damaged: bool = False  # The superblock records that a mount has found damage since the last repair.
     damaged_journal: str = ""  # The mount waits, because no node can replay a journal for this reason.
     scrub: ScrubResult | None = None  # This is None if it is not known.
-    lost_changes: ChangeLoss | None = None
+    lost_changes: ChangeLoss | None = None  # This is None once an operator has acknowledged the loss.
     lun: LunState | None = None
     fullest_quota: QuotaUse | None = None
     lacks_device: bool = False  # Its host has no such device. Only a line of /etc/fstab or a datastore is checked.
@@ -212,7 +212,8 @@ class MountCondition(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class MountReport(msgspec.Struct, frozen=True):
-    """The part of a MountCondition that the process of the mount reports."""
+    """The part of a MountCondition that the process of the mount reports. The fields have the same meanings there. One
+    that is absent, None or empty stands for "not known" or for "no such fault"."""
 
     size_bytes: int | None = None
     free_bytes: int | None = None

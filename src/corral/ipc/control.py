@@ -45,27 +45,28 @@ class MountRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     mountpoint: MountText
     device: MountText = ""
-    options: MountText = ""
+    options: MountText = ""  # as for `corral gfs mount -o`
 
 
 class Attach(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
-    """The first message. `role` is PARTICIPANT, which receives a serial and a line of the page, or CLIENT. `purpose` is
-    for operators. With `answers`, the participant answers Inquire. `kind` is a ParticipantKind, and a mount also sends
-    `mount`. With `watches_disk`, it answers HoldWrites, and sends DiskState while it has a filesystem. With
-    `follows`, the caller receives Reconfigured. With `restarts`, a mount answers the questions of restart.py.
-    With `leaves`, the participant follows AskToLeave. With `transports`, it uses `Attached.transport`."""
+    """The first message. It is answered by Attached."""
 
-    version: int
-    role: str
+    version: int  # IPC_VERSION, which must be the same on both sides
+    role: str  # PARTICIPANT, which receives a serial and a line of the page, or CLIENT
+    # a description for operators. The first 64 characters are kept, with escapes for control characters. That of a
+    # process that serves a mount begins with MOUNT.
     purpose: str = ""
-    answers: bool = False
+    answers: bool = False  # this participant answers Inquire
+    # a ParticipantKind; any other one counts as a program. If it is empty, corrald takes the kind and the mountpoint
+    # from `purpose`.
     kind: str = ""
+    # only with the kind `mount`. Such a participant answers the question for its report.
     mount: MountRequest | None = None
-    watches_disk: bool = False
-    follows: bool = False
-    restarts: bool = False
-    leaves: bool = False
-    transports: bool = False
+    watches_disk: bool = False  # this participant answers HoldWrites, and sends DiskState while it has a filesystem
+    follows: bool = False  # the caller receives Reconfigured
+    restarts: bool = False  # the mount answers the questions of restart.py
+    leaves: bool = False  # this participant follows AskToLeave
+    transports: bool = False  # this participant uses the transport that Attached names
 
     def described(self) -> tuple[ParticipantKind, MountRequest | None]:
         """Returns the kind and the mount. A version without RELAY sends only its purpose, in which a path may be
@@ -80,85 +81,103 @@ class Attach(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
 
 
 class Register(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
-    """A request of a participant to join a service group. `disk`: the path of a filesystem's disk. `disk_number`: the
-    number of that block device; 0 for an image file."""
+    """A participant asks to join a service group. It is answered by StartRound when the group's round begins, or by
+    JoinRefused. A second Register for the same group is allowed only after JoinRefused or LeftGroup."""
 
-    group: str
-    level: int
-    slots: int
-    address: str
-    ticket: bytes
+    group: str  # 1 to 80 printable bytes, such as `dlm:orders`
+    level: int  # 1 dlm, 2 gfs, 3 user; groups with the same name after the colon form one stack
+    slots: int  # 1 to 4096: members get distinct numbers below it (gfs: the journal)
+    address: str  # the address at which this member's comm listens, HOST:PORT, up to 300 bytes
+    ticket: bytes  # the ticket that identifies connections of other members, up to 64 bytes
+    # the path of the disk of a mount, at every level, for messages; up to 4096 characters. It is empty in programs of
+    # earlier versions, whose disk is not compared with those that keys guard.
     disk: str = ""
-    disk_number: int = 0
+    disk_number: int = 0  # the number of that block device (`st_rdev`); 0 for an image file
 
 
 class Deregister(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3):
+    """Leaves a group in good order, so no state of this member has to be recovered. It may also withdraw a Register
+    that has no answer yet. It is answered by LeftGroup, unless JoinRefused was on its way."""
+
     group: str
 
 
 class StartDone(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=4):
+    """This member has recovered."""
+
     group: str
-    round: int
+    round: int  # its id
 
 
 class Reach(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=5):
+    """Reports whether this member has a session with another member of the group."""
+
     group: str
-    peer: MemberId
-    down: bool
+    peer: MemberId  # the other member
+    down: bool  # True: the session broke; False: there is a new session
 
 
 class Ask(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=6):
-    """A question or command, answered by one `Answer` with the same id."""
+    """A question or command, answered by one Answer. At most 64 of a connection may wait, and 256 more in a row close
+    it."""
 
-    id: int
-    what: str
-    arguments: dict[str, Any] = {}
+    id: int  # the caller's own number
+    what: str  # the name of the question (answers.py)
+    arguments: dict[str, Any] = {}  # those of that question, by name
 
 
 class Watch(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=7):
-    """Requests a `ViewNow` at once and after each change."""
+    """Requests a ViewNow at once and after each change of the view. A participant receives it without this request."""
 
 
 class Waits(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=8):
-    """The cause for which a start on this participant waits, for operators; empty if it waits for nothing but its own
-    work."""
+    """Reports the cause for which the start of a group waits on this participant, and is sent again after each change.
+    StartDone and a newer round end the wait."""
 
     group: str
+    # for operators; empty if it waits for nothing but its own work. The first 300 characters are kept, with escapes for
+    # control characters.
     what: str
 
 
 class Notice(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=9):
-    """A notice for operators. corrald logs it and publishes it on the cluster's channel. It is sent only to a corrald
-    that has a group socket, because an older one does not know it."""
+    """A notice for operators, such as a long wait for a lock. corrald logs it and publishes it on the channel `corral`:
+    20 of a participant in ten seconds, and the number of further ones. It is sent only to a corrald that has a group
+    socket, because an older one does not know it."""
 
+    # `lock` or `deadlock`; any other topic counts as `participant`. With WITHDRAWN, the text is the reason why a mount
+    # gives up or cannot begin.
     topic: str
-    text: str
+    text: str  # the first 1000 characters are kept, with escapes for control characters
 
 
 class Inquired(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=10):
-    """The answer to Inquire, like `Answer`."""
+    """The answer to Inquire."""
 
-    id: int
-    error: str
-    body: Any = None
+    id: int  # as in the Inquire
+    error: str  # as in Answer
+    body: Any = None  # the result
 
 
 class WritesHeld(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=11):
-    """The answer to HoldWrites: no write or flush is under way."""
+    """The answer to HoldWrites: the process has no write or flush of a shared disk under way."""
 
-    number: int
+    number: int  # as in the newest HoldWrites
 
 
 class DiskState(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=12):
-    """A participant's report on the disk of its filesystem. It is sent only to a corrald with `disk_timeout_ns`."""
+    """A participant's report on the disk of its filesystem. It is sent when it has changed, at most four times in
+    `detect`, and only to a corrald with `disk_timeout_ns`. Ages below half of `detect` are sent as 0."""
 
-    filesystem: str
+    filesystem: str  # its name; empty before the superblock was read
     waited_ns: int = 0  # This is the age of the oldest request that is unanswered or waits to be repeated.
     silent_ns: int = 0  # This is the age of the oldest unanswered attempt.
     read_silent_ns: int = 0  # This is the age of the oldest unanswered attempt to read.
     error: int = 0  # A request is being repeated because of this errno.
-    writes: bool = False  # The participant has written recently.
-    removal: str = ""  # This is a `condition.Removal` if the mount ends because of a fault of its disk.
+    writes: bool = False  # The participant has written to this disk in the last 11 s.
+    # a `condition.Removal` if the mount ends because its disk has failed (`disk`) or refuses its key (`key`), so that
+    # it is mounted again later
+    removal: str = ""
 
 
 ToCorrald = (
@@ -188,111 +207,133 @@ class AttachedDatastore(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     name: str
     mountpoint: str
-    stopped: bool = False
+    stopped: bool = False  # No host mounts it, after `corral datastore stop`.
     device: str = ""
     checksum: str = ""  # The line in /etc/fstab that was made from this table has it.
 
 
 class Attached(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=32):
-    me: MemberId  # a client receives that of corrald
-    cluster: str
-    page: str
-    page_slot: int
-    lock_socket: str
+    """The answer to Attach."""
+
+    me: MemberId  # the caller's id; a client receives that of corrald
+    cluster: str  # name of the cluster
+    page: str  # path of the shared page
+    page_slot: int  # this participant's line in it; 0 and without meaning for a client
+    lock_socket: str  # path of the lock service's socket; empty on a witness
     host: str  # the address at which this node's members listen
-    detect_ns: int
-    recover_ns: int
-    cluster_uuid: bytes
-    group_socket: str = ""  # empty: this corrald has no group service
+    detect_ns: int  # the timer `detect`
+    recover_ns: int  # the timer `recover`
+    cluster_uuid: bytes  # 16 bytes
+    group_socket: str = ""  # its path; empty: this corrald has no group service
     event_socket: str = ""  # the same for events
-    keeps_keys: bool = False  # this corrald registers the keys of the disks, and ends a mount whose key was taken
-    disk_timeout_ns: int = 0  # This is 0 if corrald does not watch the disks.
-    waits_for_writes: bool = False  # A participant is gone for this corrald only after its asynchronous writes.
+    # This corrald registers the keys of the disks, and ends a mount whose key was taken. A write that meets a
+    # reservation conflict is then repeated for `recover`; otherwise the mount ends at once.
+    keeps_keys: bool = False
+    disk_timeout_ns: int = 0  # 0: corrald does not watch the disks, and no failed request is repeated
+    # A participant is gone for this corrald only after its asynchronous writes. Otherwise a mount submits none.
+    waits_for_writes: bool = False
     poll: bool = True  # A busy mount or lock service polls for the next request.
     ports: tuple[int, ...] = ()  # A participant listens at the first of these that is free; without any, at any port.
     hosts: tuple[str, ...] = ()  # A participant listens at all of these, on the port that it has at `host`.
     # For each node, also this one, these are our host and its host on each link. The link to use is the first.
     links: dict[NodeId, tuple[tuple[str, str], ...]] = {}
-    transport: str = DEFAULT_TRANSPORT
-    transport_settings: dict[str, Any] = {}  # Only a participant receives settings, because they may have secrets.
-    lockproto: dict[str, dict[str, Any]] = {}  # the settings of lock managers, by name
-    port_socket: str = ""  # empty: this corrald has neither ports nor services
-    datastores: tuple[AttachedDatastore, ...] = ()  # Only a participant receives them (DATASTORE_CHECKS).
+    transport: str = DEFAULT_TRANSPORT  # the transport of this corrald, which its participants use too
+    # [comm.settings] at the start of corrald. Only a participant receives settings, because they may have secrets.
+    transport_settings: dict[str, Any] = {}
+    lockproto: dict[str, dict[str, Any]] = {}  # the table [lockproto.NAME] of each lock manager; empty for a client
+    port_socket: str = ""  # its path; empty: this corrald has neither ports nor services
+    # those of the configuration of this node. Only a participant receives them (DATASTORE_CHECKS).
+    datastores: tuple[AttachedDatastore, ...] = ()
 
 
 class StopGroups(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=33):
-    """Stop these groups, in this order; empty: all groups, the highest level first."""
+    """The participant blocks new work in these groups at once."""
 
-    groups: tuple[str, ...]
+    groups: tuple[str, ...]  # in this order; empty: all groups, the highest level first
 
 
 class StartRound(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=34):
+    """The participant recovers, and then sends StartDone. A newer round cancels this one."""
+
     round: Round
-    number: int
-    peers: tuple[Peer, ...]
+    number: int  # of the group; its frames have port 64 + number
+    peers: tuple[Peer, ...]  # the other members
 
 
 class FinishRound(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=35):
+    """All members have recovered, so the participant resumes."""
+
     group: str
     round: int
 
 
 class JoinRefused(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=36):
+    """A Register is refused."""
+
     group: str
-    reason: str
+    reason: str  # one sentence
 
 
 class LeftGroup(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=37):
+    """The Deregister is done on all members."""
+
     group: str
 
 
 class Answer(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=38):
-    """The answer to a request. `error` is empty if the request succeeded, and `body` is the result. Otherwise `error`
-    is one sentence with cause and next step."""
+    """The answer to an Ask."""
 
-    id: int
-    error: str
-    body: Any = None
+    id: int  # as in the Ask
+    error: str  # empty after a success; otherwise one sentence with cause and next step
+    body: Any = None  # the result
 
 
 class ViewNow(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=39):
-    view: View | None
-    active: bool
+    """The present view, for participants and after Watch."""
+
+    view: View | None  # None before the first
+    active: bool  # its round has passed FENCE: services run
 
 
 class Refusal(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=40):
     """corrald closes the connection after this."""
 
-    reason: str
+    reason: str  # one sentence
 
 
 class Inquire(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=41):
-    """A question to the service of a participant in `group`, answered by one `Inquired` with the same id. It is sent
-    only to a participant that answers it."""
+    """A question to the service of a participant in one group, or to its process. It is answered by one Inquired with
+    the same id, and sent only to a participant whose Attach had `answers`."""
 
     id: int
+    # a service group, or empty for the process. With `sync`, a mount answers None when its changes are durable; earlier
+    # versions answer with an error. With `mount` and an empty `what`, it answers with its MountReport.
     group: str
+    # `deadlocks`, `uses`, `waits`, `explain`; for a filesystem `file uses`, `file inventory`, `file waits`, `mount
+    # waits` (a mount of the answer to `waits`), `file details` (the files of the answer to `waits.details`); for the
+    # process `figures`
     what: str
-    arguments: dict[str, Any] = {}
+    arguments: dict[str, Any] = {}  # as in the question of the same name, without `group`
 
 
 class HoldWrites(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=42):
-    """The order to begin no write or flush of a shared disk, and to send WritesHeld when none is under way. The number
-    0 ends the hold."""
+    """The order to begin no write or flush of a shared disk, and to send WritesHeld when none is under way. After the
+    hold, each write checks the lease again. It is sent only to a participant with `watches_disk`."""
 
-    number: int
+    number: int  # rises with each hold; 0 ends the hold
 
 
 class Reconfigured(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=43):
-    """The settings have changed, and `identity` replaces the answer to Attach. It is sent only to a caller that
-    follows."""
+    """The settings of this node have changed. It is sent only to a caller with `follows`. A participant gives its next
+    sign of life at once."""
 
-    identity: Attached
+    identity: Attached  # replaces the answer to Attach; the member, the page and the sockets stay the same
 
 
 class AskToLeave(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=50):
-    """corrald stops. The participant leaves its groups and closes the connection, and its process lives on. It is sent
-    only to a participant with `leaves`, in place of SIGTERM."""
+    """corrald stops. The participant leaves its groups and closes the connection, and its process lives on. corrald
+    kills it if the connection is still open after `recover`. It is sent only to a participant with `leaves`; every
+    other one gets SIGTERM."""
 
 
 FromCorrald = (
@@ -333,17 +374,21 @@ FROM_CORRALD: Codec[FromCorrald] = Codec(
 
 
 class OpenSpace(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=64):
-    space: int  # the number that the client uses for it
-    name: str
-    value_size: int
+    """A request to open a lockspace. It is answered by Opened."""
+
+    space: int  # the client's own number for it: 0 to 2**31 - 1, and not in use by this connection
+    name: str  # 1 to 64 printable bytes
+    value_size: int  # bytes of a value block: a multiple of 8 from 8 to 4096, the same on all nodes
     exclusive: bool = False  # refuse if this node is in the lockspace already
 
 
 class SubmitBatch(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=65):
-    """Each entry is (handle, cookie, request). The client assigns handles and cookies; a completion returns both. With
-    the cookie 0 there is no completion."""
+    """Submits at most 4096 requests. More, or one for a space that is not open, end the connection. A request with
+    fields of wrong types completes with -EINVAL."""
 
     space: int
+    # each is (handle, cookie, request). The client assigns handles and cookies. With the cookie 0 there is no
+    # completion.
     requests: list[tuple[int, int, Request]]
 
 
@@ -355,68 +400,71 @@ class LooseBatch(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=65)
 
 
 class CloseSpace(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=66):
-    """Frees every lock of this client in the space."""
+    """Frees every lock of this client in the space. Closing the connection does so for all its spaces."""
 
     space: int
 
 
 class ReleaseSpace(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=67):
-    """A request that this node leave the lockspace, for every client here, unless it is in use and `force` is too
-    low."""
+    """A request that this node leave the lockspace, for every client here. It is answered by Released."""
 
     space: int
+    # 0: not while there are locks of clients here, or of others mastered here; 1: not while clients here have locks; 2:
+    # in any case, so the client must not rely on its locks there after this request
     force: int
 
 
 class Opened(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=80):
-    """The answer to a request to open a lockspace. `error` is empty if requests may be submitted. `page_slot` and
-    `serial` are those of the lock service in the page."""
+    """The answer to OpenSpace."""
 
     space: int
-    error: str
-    page_slot: int = 0
-    serial: int = 0
+    error: str  # empty: requests may be submitted. After SERVICE_ENDS, the client tries again.
+    page_slot: int = 0  # the lock service's line of the shared page
+    serial: int = 0  # the lock service's serial, as in that line
 
 
 class CompletedBatch(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=81):
+    """Requests of SubmitBatch have completed."""
+
     space: int
-    completions: list[tuple[int, int, Completion]]
+    completions: list[tuple[int, int, Completion]]  # handle and cookie of the request, and its outcome
 
 
 class BlockingBatch(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=82):
-    """Each entry is (handle, mode): another request needs `mode`, and this lock blocks it."""
+    """Locks of this client block other requests."""
 
     space: int
-    blocked: list[tuple[int, int]]
+    blocked: list[tuple[int, int]]  # handle of a lock, and the requested mode that it blocks
 
 
 class SpaceGone(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=83):
-    """Every lock of this space is lost for good."""
+    """Every lock of this space is lost for good. The client then closes the space or the connection. If another client
+    has released the space, this client's locks are not granted to others before that, because it may not have learned
+    of the release."""
 
     space: int
-    reason: str
+    reason: str  # After SPACE_RELEASED, the client does not open the space again by itself.
 
 
 class Released(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=84):
-    """The answer to ReleaseSpace. `error` is empty if this node has left the lockspace. The client may use the number
-    again."""
+    """The answer to ReleaseSpace. The client may use the number again."""
 
     space: int
-    error: str
+    error: str  # empty: this node has left the lockspace, and the other clients here have received SpaceGone
 
 
 class SpaceSuspended(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=85):
-    """A recovery of this space has begun, or the last one has finished."""
+    """The state of the recovery of this space has changed."""
 
     space: int
-    suspended: bool
+    suspended: bool  # True: a recovery of this space has begun; False: it has finished
 
 
 class WaitingTold(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=86):
-    """A request of this client has waited for longer than usual."""
+    """This is sent once for each request of this client that waits for longer than 5 s, unless it has NODLCKWT."""
 
     space: int
-    waits: LockWaits
+    waits: LockWaits  # the request, and the locks that block it
 
 
 ToLockService = OpenSpace | SubmitBatch | CloseSpace | ReleaseSpace

@@ -15,42 +15,46 @@ Pattern = Annotated[str, msgspec.Meta(min_length=1, max_length=TOPIC_MAX)]
 
 
 class PublishEvent(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=128):
-    """Answered by one Done with the same `request`, whose `value` is the id of the event."""
+    """Publishes an event. It is answered by one Done, whose `value` is the id of the event."""
 
-    request: Number
+    request: Number  # the program's own number for it
     channel: Channel
     topic: Topic
-    data: Annotated[bytes, msgspec.Meta(max_length=DATA_MAX)]
-    priority: Annotated[int, msgspec.Meta(ge=0, lt=PRIORITIES)]
-    retain_ms: Annotated[int, msgspec.Meta(ge=0, le=RETAIN_MAX * 1000)]
+    data: Annotated[bytes, msgspec.Meta(max_length=DATA_MAX)]  # as in Publish
+    priority: Annotated[int, msgspec.Meta(ge=0, lt=PRIORITIES)]  # as in Publish
+    retain_ms: Annotated[int, msgspec.Meta(ge=0, le=RETAIN_MAX * 1000)]  # as in Publish
 
 
 class ClearEvent(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=129):
-    """New subscribers no longer receive the event. Answered by Done, whose `value` is the channel's newest id."""
+    """New subscribers no longer receive the event. It is answered by Done, whose `value` is the newest id of the
+    channel at this place in the order: 0 without one, and None from an older corrald."""
 
-    request: Number
+    request: Number  # as in PublishEvent
     channel: Channel
-    id: Count
+    id: Count  # 0 clears nothing
 
 
 class Subscribe(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=130):
-    """Answered by EventBatch for as long as the subscription lasts. `after`: the id of the last event that the
-    subscriber has; None: the subscription begins with the retained events."""
+    """Answered by EventBatch for as long as the subscription lasts."""
 
     subscription: Number
     channel: Channel
+    # `*` stands for any characters, `?` for one, `[ab]` for one of these. A pattern also matches the topic with its own
+    # text. One without `*` matches no other topic once the subscription has met that one.
     patterns: Annotated[list[Pattern], msgspec.Meta(min_length=1, max_length=PATTERNS_MAX)]
-    after: Count | None = None
+    after: Count | None = None  # the id of the last event that the subscriber has; None: begin with the retained events
 
 
 class TakeEvents(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=131):
-    """The program has taken `count` further items of the subscription."""
+    """The program has taken items of the subscription. At most 1,024 items or 1 MiB are sent ahead of it."""
 
     subscription: Number
-    count: Count
+    count: Count  # the further items that it has taken
 
 
 class Unsubscribe(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=132):
+    """Ends a subscription."""
+
     subscription: Number
 
 
@@ -59,20 +63,21 @@ TO_EVENTS: Codec[ToEvents] = Codec((PublishEvent, ClearEvent, Subscribe, TakeEve
 
 
 class Done(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=144):
-    """The answer to a request to the event service. `error` is empty if the request succeeded. `unknown`: it may have
-    taken effect in spite of the error."""
+    """The answer to a request to the event service."""
 
-    request: int
-    error: str
-    value: Any = None
-    unknown: bool = False
+    request: int  # the number that the program has given to it
+    error: str  # empty after a success
+    value: Any = None  # the result
+    unknown: bool = False  # the request may have taken effect in spite of the error
 
 
 class EventBatch(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=145):
-    """`position`: with this batch, each event of the subscription up to this id has been sent or reported as lost."""
+    """The next items of a subscription."""
 
     subscription: int
     items: list[Event | Lost]
+    # with this batch, each event of the subscription up to this id has been sent or reported as lost, so a client can
+    # resume after it; None: not known now. A batch without items only moves the position.
     position: Count | None = None
 
 

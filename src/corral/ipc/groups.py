@@ -23,20 +23,19 @@ Body = Annotated[bytes, msgspec.Meta(max_length=BATCH_BYTES)]
 
 
 class JoinGroup(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=96):
-    """A request to join a group. `state`: the member takes part in state transfer. `receive`: it receives messages, not
-    only changes."""
+    """A request to join a group. It is answered by a Changed with `me`."""
 
-    member: Number
-    group: Name
-    state: bool = False
-    receive: bool = True
+    member: Number  # a number that this connection has not used
+    group: Name  # 1 to 64 bytes
+    state: bool = False  # it takes part in state transfer
+    receive: bool = True  # it wants the messages, not changes of the membership alone
 
 
 class SendBatches(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=97):
-    """Each entry is (member, batch, flags, target, body). `batch` is a number that the member assigns; a Confirmed
-    returns it. `target`: node and number of the only receiver. `body`: a MessagePack array of messages, which corrald
-    does not read."""
+    """Sends messages to groups. Each batch is answered by Confirmed. At most 16 MiB may be unanswered."""
 
+    # each is (member, batch, flags, target, body). The member assigns the number `batch`, and a Confirmed returns it.
+    # Flags and target are as in an Entry. The body is a MessagePack array of messages, which corrald does not read.
     batches: list[tuple[Number, int, int, tuple[int, int] | None, Body]]
 
 
@@ -47,32 +46,30 @@ class LeaveGroup(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=98)
 
 
 class Behind(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=99):
-    """The program is too slow for the messages of the member, or (`on` False) has caught up."""
+    """The program is too slow for the messages of the member."""
 
     member: Number
-    on: bool
+    on: bool  # False: it has caught up
 
 
 class GiveState(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=100):
-    """The next part of the snapshot that a SnapshotWanted requested from `member`; it has the same `receiver` and
-    `position`."""
+    """The next part of the snapshot that a SnapshotWanted has requested. At most 2 MiB may be unanswered."""
 
     member: Number
-    receiver: GroupMember
-    position: int
-    part: Body
-    last: bool
+    receiver: GroupMember  # as in SnapshotWanted
+    position: int  # as in SnapshotWanted
+    part: Body  # the next bytes of the state
+    last: bool  # the state is whole
 
 
 class TakeState(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=101):
-    """An acknowledgement that `member` has taken that many bytes of the state from `donor`; `whole`: it has restored
-    the whole state."""
+    """The member acknowledges parts of the state."""
 
     member: Number
     donor: GroupMember
     position: int
-    taken: int
-    whole: bool
+    taken: int  # bytes that it has taken
+    whole: bool  # it has restored the whole state
 
 
 ToGroups = JoinGroup | SendBatches | LeaveGroup | Behind | GiveState | TakeState
@@ -83,36 +80,34 @@ TO_GROUPS: Codec[ToGroups] = Codec((JoinGroup, SendBatches, LeaveGroup, Behind, 
 
 
 class Delivered(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
-    """A message that is delivered to a member. `batch`: 0, or the number of a batch that this member sent; `body` is
-    then empty."""
+    """A message that is delivered to a member."""
 
-    member: int
+    member: int  # the receiver
     sender: GroupMember
     position: int
-    flags: int
-    quorate: bool
-    private: bool
-    body: bytes
-    batch: int = 0
+    flags: int  # as in Entry
+    quorate: bool  # whether the nodes were a quorum
+    private: bool  # for this member alone
+    body: bytes  # a MessagePack array of messages; empty if `batch` is not 0
+    batch: int = 0  # 0, or the receiver's own number of a batch that it has sent itself
 
 
 class Changed(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
-    """A change of a group. Only the first Changed of a member has `change.members` and `me`, the member itself. Later
-    ones have the difference."""
+    """A change of a group."""
 
     member: int
-    change: GroupChange
-    me: GroupMember | None = None
+    change: GroupChange  # Only the first one of a member has `members`. Later ones have the difference.
+    me: GroupMember | None = None  # the member itself, in its first change
 
 
 class Confirmed(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3):
-    """A batch has been ordered at `position`. 0: it was not sent, because the nodes of the view are not a quorum.
-    `unknown`: the quorum was lost, and the batch may or may not have been delivered."""
+    """A batch has been ordered, or refused."""
 
     member: int
-    batch: int
-    position: int
-    certain: bool
+    batch: int  # as in SendBatches
+    position: int  # 0: it was not sent, because the nodes of the view are not a quorum
+    certain: bool  # False: nodes were lost meanwhile that may or may not have delivered it
+    # it needs a quorum, which was lost meanwhile: it may or may not have been delivered, here and elsewhere
     unknown: bool = False
 
 
@@ -133,12 +128,12 @@ class SnapshotWanted(msgspec.Struct, frozen=True, array_like=True, gc=False, tag
 
 
 class StateComing(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=6):
-    """The announcement of a state transfer. At this place of its stream the member needs the state of its group, which
-    `donor` sends by StatePart."""
+    """The announcement of a state transfer. At this place of its stream the member needs the state of its group. It
+    replaces an earlier transfer that is not complete."""
 
     member: int
     position: int
-    donor: GroupMember
+    donor: GroupMember  # It sends the state by StatePart. Parts from another member belong to an earlier transfer.
 
 
 class StateAbsent(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=7):
@@ -149,22 +144,23 @@ class StateAbsent(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=7)
 
 
 class StatePart(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=8):
+    """A part of the state that StateComing has announced."""
+
     member: int
     donor: GroupMember
     position: int
-    part: bytes
-    last: bool
+    part: bytes  # the next bytes of the state
+    last: bool  # the state is whole
 
 
 class StateTaken(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=9):
-    """A notice to the donor that its receiver has taken that many bytes; `whole`: all of them, or the receiver needs no
-    more."""
+    """A notice to the donor about the progress of its receiver."""
 
-    member: int
+    member: int  # the donor
     receiver: GroupMember
     position: int
-    taken: int
-    whole: bool
+    taken: int  # bytes that the receiver has taken
+    whole: bool  # it has everything, or needs no more
 
 
 Item = (

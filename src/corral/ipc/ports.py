@@ -26,16 +26,19 @@ Delay = Literal["failed", "handler", "below", "members"]  # The first ones are t
 
 
 class Open(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
-    """The first message. `name` has the prefix of a port or a service. The other fields are for a service."""
+    """The first message."""
 
-    name: GroupName
-    slots: Annotated[int, msgspec.Meta(ge=1, le=SLOTS_MAX)] = SLOTS_MAX
+    name: GroupName  # begins with `port/` or `service/`
+    slots: Annotated[int, msgspec.Meta(ge=1, le=SLOTS_MAX)] = SLOTS_MAX  # for a service, how many members it can have
+    # for a service, the service groups below it
     below: Annotated[list[GroupName], msgspec.Meta(max_length=BELOW_MAX)] = []
 
 
 class Send(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
-    sessions: Annotated[list[int], msgspec.Meta(max_length=8192)]
-    body: Body
+    """The member sends a packet."""
+
+    sessions: Annotated[list[int], msgspec.Meta(max_length=8192)]  # those of the receivers
+    body: Body  # a Packet
 
 
 class Close(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3):
@@ -43,17 +46,18 @@ class Close(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3):
 
 
 class Started(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=4):
+    """The member of a service has started in this round."""
+
     round: int
 
 
 class Delayed(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=5):
-    """The start of a round waits for this cause from now on. After `failed`, corrald requests a new round.
-    `awaited` has the node and the pid of a member for which this one waits."""
+    """The start of a round waits for a cause from now on."""
 
     round: int
-    cause: Delay
-    detail: Text
-    awaited: tuple[int, int] | None = None
+    cause: Delay  # After `failed`, corrald requests a new round.
+    detail: Text  # a text for operators
+    awaited: tuple[int, int] | None = None  # the node and the pid of a member for which this one waits
 
 
 class Resumed(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=6):
@@ -67,10 +71,10 @@ TO_PORTS: Final = Codec[ToPorts]((Open, Send, Close, Started, Delayed, Resumed))
 
 
 class Welcome(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=32):
-    """This follows the first sessions. For a service, it names the line of the shared page that has the lease."""
+    """This follows the first sessions."""
 
-    page_slot: int = 0
-    page_serial: int = 0
+    page_slot: int = 0  # for a service, the line of the shared page that has the lease
+    page_serial: int = 0  # the serial in that line
 
 
 class Stop(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=37):
@@ -78,10 +82,14 @@ class Stop(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=37):
 
 
 class Start(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=38):
+    """A round of a service begins."""
+
     round: Round
 
 
 class Finish(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=39):
+    """All members of a service have started in this round."""
+
     round: int
 
 
@@ -107,7 +115,7 @@ ITEM_COST: Final = 32  # An item counts this much in a window, besides its bytes
 
 
 class Packet(msgspec.Struct, array_like=True, gc=False):
-    """The body of Send and Delivered. `number` is the round of a service, the number of a request, or the credit."""
+    """The body of Send and Delivered. The meaning of `number` and `items` depends on `kind`."""
 
     kind: int
     number: int

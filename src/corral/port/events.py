@@ -14,20 +14,24 @@ class Joined(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=33):
 
 
 class Left(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=34):
+    """A session ends."""
+
     session: int
     reason: str
 
 
 class Delivered(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=35):
+    """A packet arrives."""
+
     session: int
-    quorate: bool
-    body: bytes
+    quorate: bool  # whether the sender's node was quorate
+    body: bytes  # a Packet
 
 
 class Taken(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=36):
-    """Packets of this cost have left the node or were dropped."""
+    """Packets have left the node or were dropped."""
 
-    cost: int
+    cost: int  # of these packets
 
 
 PortEvent = Joined | Left | Delivered | Taken

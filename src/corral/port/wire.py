@@ -14,35 +14,34 @@ Body = Annotated[bytes, msgspec.Meta(max_length=BODY_MAX)]
 
 
 class Opened(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
-    """The sender has this member. Each session begins with one such message for each of its members.
-    The other messages name the member by its `number`."""
+    """The sender has this member. Each session begins with one such message for each of its members."""
 
-    number: Number
-    serial: Number
-    name: Annotated[str, msgspec.Meta(max_length=SERVICE_GROUP_MAX)]
+    number: Number  # the member's number on its node, by which the other messages name it
+    serial: Number  # of its member id
+    name: Annotated[str, msgspec.Meta(max_length=SERVICE_GROUP_MAX)]  # of the port or the service
     pid: int
 
 
 class Closed(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
     """This follows the last Data of a member."""
 
-    number: Number
-    clean: bool
+    number: Number  # as in Opened
+    clean: bool  # it has left without a failure
 
 
 class Data(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3):
-    """A packet of a member for members on the receiving node. Only programs read `body`."""
+    """A packet of a member for members on the receiving node."""
 
-    number: Number
-    targets: list[int]
-    quorate: bool
-    body: Body
+    number: Number  # of the sending member
+    targets: list[int]  # the numbers of the receivers
+    quorate: bool  # whether the sender's node was quorate
+    body: Body  # a Packet, which only programs read
 
 
 class Passed(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=4):
-    """The sender has passed Data of this cost on to its programs."""
+    """The sender has passed Data on to its programs."""
 
-    cost: Annotated[int, msgspec.Meta(ge=0, lt=1 << 40)]
+    cost: Annotated[int, msgspec.Meta(ge=0, lt=1 << 40)]  # of the Data since the last such message, at least 256 KiB
 
 
 PortWire = Opened | Closed | Data | Passed

@@ -32,47 +32,47 @@ def seat_of(member: GroupMember) -> Seat:
 
 
 class Hello(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """Enters a live ledger, or makes an offer to a blank one. `called`: the number of its last call. `version`: that of
-    its copy; 0 without one. `seats`: its recent memberships. `peers`: the seats that may have a newer copy."""
+    """Enters a live ledger, or makes an offer to a blank one."""
 
-    client: Seat
-    called: Count
-    version: Count
-    seats: list[Seat]
-    peers: list[Seat]
+    client: Seat  # the first seat of the process
+    called: Count  # the number of its last call
+    version: Count  # that of its copy; 0 without one
+    seats: list[Seat]  # its last 64 seats
+    peers: list[Seat]  # the seats that may have a newer copy
 
 
 class Call(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    number: Count
-    body: bytes
+    """A call of a client. It is applied if its number is higher than that in the session of its client."""
+
+    number: Count  # rises with each call of the client
+    body: bytes  # a Store of a dictionary, or a Put, Take or End of a job queue
 
 
 class Ping(msgspec.Struct, frozen=True, array_like=True, tag=3):
     """Marks a place in the order, at which its sender reads."""
 
-    number: Count
+    number: Count  # names a read of the sender; 0: none
 
 
 class Sweep(msgspec.Struct, frozen=True, array_like=True, tag=4):
-    """Removes members that have left the group."""
+    """Removes members from the ledger."""
 
-    gone: list[Seat]
+    gone: list[Seat]  # members that have left the group, or the sender when it closes
 
 
 class Part(msgspec.Struct, frozen=True, array_like=True, tag=5):
     """A part of the best copy."""
 
-    index: Count
-    data: bytes
+    index: Count  # below PARTS_MAX; 0 begins the copy again
+    data: bytes  # up to 512 KiB
 
 
 class Adopt(msgspec.Struct, frozen=True, array_like=True, tag=6):
-    """Makes the parts the content; without parts the content is empty. `doubtful`: a newer copy may exist. Only the
-    `witnesses` may apply it, because the sender has noted them as its peers."""
+    """Makes the parts the content, and the ledger live."""
 
-    parts: Count
-    doubtful: bool
-    witnesses: list[Seat]
+    parts: Count  # their number; 0: the content is empty
+    doubtful: bool  # a newer copy may exist, so a new line begins
+    witnesses: list[Seat]  # Only these members may apply it, because the sender has noted them as its peers.
 
 
 Message = Hello | Call | Ping | Sweep | Part | Adopt
@@ -111,13 +111,15 @@ C = TypeVar("C", bound=Content)
 class Books(msgspec.Struct, array_like=True):
     """A ledger without its content."""
 
-    line: tuple[int, ...] = ()  # names a history in which no confirmed change is missing; empty while it is blank
-    version: int = 0
+    # names a history in which no confirmed change is missing, by the seat and the position of the Adopt that began it;
+    # empty while the ledger is blank
+    line: tuple[int, ...] = ()
+    version: int = 0  # counts the messages since the ledger is live
     members: dict[Seat, Seat] = {}  # the client at each seat
     sessions: dict[Seat, tuple[int, int]] = {}  # the number and the result of the last call of each client
-    offers: dict[Seat, Hello] = {}
-    parts: list[bytes] = []
-    uploader: Seat | None = None
+    offers: dict[Seat, Hello] = {}  # the Hello of each seat, in a blank ledger
+    parts: list[bytes] = []  # those that have arrived
+    uploader: Seat | None = None  # their sender
 
 
 @final

@@ -2,6 +2,9 @@
 
 Each engine's `wire.py` declares its messages as `Struct(frozen=True, array_like=True, gc=False, tag=N)` and builds one
 `Codec` of them. Tags are append-only; fields are only ever appended, with a default.
+
+The docstring of a message states its purpose. The meaning of a field is a comment at the end of its line, or directly
+above a line that has no room for it. docs/messages.py makes the tables of the site from both.
 """
 
 from collections.abc import Callable, Sequence

@@ -47,11 +47,11 @@ class KernelState(msgspec.Struct, array_like=True):
 class KeptRange(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A lock of a program, as the other mounts know it. An flock covers the whole file."""
 
-    file: Number
-    is_flock: bool
-    type: LockType
-    start: Offset
-    end: Offset
+    file: Number  # number of the dinode block
+    is_flock: bool  # false for a record lock
+    type: LockType  # 0 F_RDLCK, 1 F_WRLCK
+    start: Offset  # first byte
+    end: Offset  # last byte
 
 
 class HeldLock(msgspec.Struct, array_like=True, gc=False):

@@ -13,20 +13,21 @@ Number = Annotated[int, msgspec.Meta(ge=1)]
 
 
 class PassedQuestion(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
-    """A question of the control socket. `arguments` is a map as MessagePack."""
+    """A question of the control socket."""
 
-    number: Number
-    what: Annotated[str, msgspec.Meta(min_length=1, max_length=QUESTION_MAX)]
-    arguments: Annotated[bytes, msgspec.Meta(max_length=ARGUMENTS_MAX)]
+    number: Number  # rises with each question of the sender, from 1
+    what: Annotated[str, msgspec.Meta(min_length=1, max_length=QUESTION_MAX)]  # the name of the question
+    arguments: Annotated[bytes, msgspec.Meta(max_length=ARGUMENTS_MAX)]  # a map as MessagePack
 
 
 class PassedAnswer(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
-    """The answer to the question with that number. The other fields are those of `ipc.answers.NodeAnswer`."""
+    """The answer to a PassedQuestion, from which the asking corrald makes an `ipc.answers.NodeAnswer`."""
 
-    number: Number
+    number: Number  # as in the question
+    # empty, or the cause for which there is no answer: `failed`, `overloaded` or `too-large`
     code: Annotated[str, msgspec.Meta(max_length=32)]
-    detail: Annotated[str, msgspec.Meta(max_length=SENTENCE_MAX)]
-    body: Annotated[bytes, msgspec.Meta(max_length=BODY_MAX)]
+    detail: Annotated[str, msgspec.Meta(max_length=SENTENCE_MAX)]  # a sentence about that cause
+    body: Annotated[bytes, msgspec.Meta(max_length=BODY_MAX)]  # the answer as MessagePack
 
 
 CODEC: Final[Codec[PassedQuestion | PassedAnswer]] = Codec((PassedQuestion, PassedAnswer))

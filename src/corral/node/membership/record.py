@@ -16,8 +16,10 @@ from corral.wire.codec import MESSAGE_MAX, Codec
 
 
 class StoredConfiguration(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    text: str
-    history: tuple[Revision, ...] = ()  # oldest first
+    """The configuration with its earlier versions."""
+
+    text: str  # the configuration as TOML, with its secrets
+    history: tuple[Revision, ...] = ()  # the newest versions, oldest first
 
 
 CODEC: Final[Codec[StoredConfiguration]] = Codec((StoredConfiguration,))

@@ -39,13 +39,13 @@ Count = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 
 
 class Part(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """`number` is the top block. `key` is the index of a group, or the formal number of a family. `start` is a block
-    of the file, a hash of the directory or a bucket of the quotas."""
+    """The unit that one mount checks at a time."""
 
+    # 0 resource group, 1 family, 2 file, 3 system file, 4 quota table, 5 tally of quotas
     kind: Annotated[int, msgspec.Meta(ge=GROUP, le=TALLY)]
-    number: Count
-    key: Count = 0
-    start: Count = 0
+    number: Count  # its top block
+    key: Count = 0  # the index of a group, or the formal number of a family
+    start: Count = 0  # a block of the file, a hash of the directory, or a bucket of the quota table
 
     @property
     def lock(self) -> tuple[int, int]:
@@ -56,15 +56,14 @@ class Part(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Outcome(msgspec.Struct, array_like=True):
-    """The result for one part. `faults` and `rewritten` have the reason for each bad block. `following` is the start
-    of the next part, or 0. `bits` has the bitmaps of a group with dinodes."""
+    """The result for one part."""
 
-    blocks: Count = 0
-    following: Count = 0
-    faults: dict[int, str] = {}
-    rewritten: dict[int, str] = {}
-    family: Part | None = None
-    bits: bytes = b""
+    blocks: Count = 0  # the number of blocks that were read
+    following: Count = 0  # the `start` of the next part; 0: there is none
+    faults: dict[int, str] = {}  # the bad blocks, each with the reason
+    rewritten: dict[int, str] = {}  # likewise, those that were written again
+    family: Part | None = None  # the family of a file
+    bits: bytes = b""  # the joined bitmaps of a group; empty if it has no dinode
 
 
 async def read_disk(volume: Volume, number: int, count: int = 1) -> bytearray:

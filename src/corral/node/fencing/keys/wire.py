@@ -14,22 +14,24 @@ Victims = Annotated[tuple[Annotated[int, msgspec.Meta(ge=0)], ...], msgspec.Meta
 
 
 class KeyQuestion(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
-    """A member begins a key round for a unit. With `cut_off` it asks for the removal of its own key instead."""
+    """A member begins a key round for a unit, or asks to be cut off from it."""
 
-    number: int
-    view: ViewId
-    unit: Annotated[str, msgspec.Meta(max_length=UNIT_NAME_MAX)]
-    cut_off: bool
+    number: int  # rises with each round of the sender
+    view: ViewId  # the sender's view
+    unit: Annotated[str, msgspec.Meta(max_length=UNIT_NAME_MAX)]  # the identifier of the disk
+    cut_off: bool  # the receiver shall remove the keys of the sender from that disk
 
 
 class KeyAnswer(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
-    """`agrees`: the answering member is in that view, and has removed the key if that was asked. `writes`: it has a
-    writer on the unit. `aborting` and `aborted` are its `fence.keeper.Aborts` for the unit, also without `agrees`."""
+    """The answer to a KeyQuestion. Its two lists are the `fence.keeper.Aborts` of the unit, and are valid also without
+    `agrees`."""
 
-    number: int
-    agrees: bool
-    writes: bool
+    number: int  # as in the question
+    agrees: bool  # the sender is in that view and has a lease; after `cut_off`, it has read back that the keys are gone
+    writes: bool  # the sender has a writer on that disk
+    # the victim keys of the sender's PREEMPT AND ABORT commands to that disk that have not returned
     aborting: Victims = ()
+    # the newest victim keys of those that have succeeded, without the keys of members and those that were listed again
     aborted: Victims = ()
 
 
