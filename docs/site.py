@@ -1,7 +1,8 @@
 """Selects the pages of the site, as a hook of mkdocs.
 
 Pages have the same paths as in the repository, so their links work in both. A source file that a page links to becomes
-a page too. The reference lists the public names of corral, with their docstrings.
+a page too. The reference lists the public names of corral, with their docstrings. messages.py adds the tables of
+messages to the pages of the formats.
 """
 
 import re
@@ -9,6 +10,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
+from messages import with_tables  # mkdocs puts the folder of a hook on the path
 from mkdocs.config.defaults import MkDocsConfig
 from mkdocs.structure.files import File, Files
 
@@ -25,7 +27,8 @@ SOURCE = re.compile(r"(\]\((?!\w+:)[^)#\s]+\.(?:py|c|h|txt|toml|json))(?=[)#])")
 
 def on_files(files: Files, config: MkDocsConfig) -> Files:
     theme = [file for file in files if file.src_dir != config.docs_dir]
-    documents = [f"docs/{file.src_uri}" for file in files if file not in theme and file.src_uri != "site.py"]
+    own = [file.src_uri for file in files if file not in theme]
+    documents = [f"docs/{name}" for name in own if not name.endswith((".py", ".pyc"))]
     chosen = [File(name, str(ROOT), config.site_dir, config.use_directory_urls) for name in (*PAGES, *documents)]
     sources = {source for file in chosen if file.src_uri.endswith(".md") for source in linked(ROOT / file.src_uri)}
     pages = {f"{source.relative_to(ROOT)}.md": listing(source) for source in sources}
@@ -35,8 +38,8 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
 
 
 def on_page_markdown(markdown: str, **_: Any) -> str:
-    """Links to a source file lead to its page."""
-    return SOURCE.sub(r"\1.md", markdown)
+    """Adds the tables of messages. Links to a source file lead to its page."""
+    return SOURCE.sub(r"\1.md", with_tables(markdown))
 
 
 def linked(page: Path) -> set[Path]:

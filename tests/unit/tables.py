@@ -6,8 +6,6 @@ from pathlib import Path
 from types import NoneType
 from typing import Annotated, Any, get_args, get_origin
 
-import msgspec
-
 FORMATS = Path(__file__).parents[2] / "docs/internals/format"
 PLAIN: Mapping[Any, str] = {int: "int", str: "str", bytes: "bin", bool: "bool", float: "float", Any: "any"}
 
@@ -22,11 +20,11 @@ class Page:
     def section(self, heading: str) -> str:
         return re.split(r"^#+ ", self.text.split(f"# {heading}\n", 1)[1], maxsplit=1, flags=re.M)[0]
 
-    def fields(self, heading: str) -> list[tuple[int, str, str, bool]]:
-        """Index, name, type, and whether there is a default."""
+    def fields(self, heading: str) -> list[tuple[int, str, str]]:
+        """Index, name and type."""
         lines = [line for line in self.section(heading).splitlines() if line.startswith("|")]
         rows = [[cell.strip() for cell in line.strip("|").split("|")] for line in lines]
-        return [(int(row[0]), row[1], row[2].partition(",")[0], "default" in row[2]) for row in rows[2:]]
+        return [(int(row[0]), row[1], row[2]) for row in rows[2:]]
 
     def word(self, kind: Any) -> str:
         if kind in self.names:
@@ -38,15 +36,6 @@ class Page:
         if NoneType in get_args(kind):
             return f"{self.word(get_args(kind)[0])} or nil"
         return str(kind.__name__).lower()
-
-    def check(self, message: type[msgspec.Struct], heading: str | None = None) -> None:
-        heading = heading or message.__name__
-        found = msgspec.structs.fields(message)
-        assert self.fields(heading) == [
-            (index, field.name, self.word(field.type), not field.required) for index, field in enumerate(found, 1)
-        ]
-        tag = message.__struct_config__.tag
-        assert tag is None or self.section(heading).strip().startswith(f"Tag {tag}.")
 
     def tags(self) -> list[int]:
         return sorted(int(tag) for tag in re.findall(r"^Tag (\d+)\.", self.text, flags=re.M))

@@ -29,7 +29,7 @@ def uses() -> changed.Uses:
         pytest.param("src/corral/monitor/web/page.js", "tests/unit/monitor/test_web.py", RULES, id="data"),
         pytest.param("src/corral/dlm/removed.py", RULES, "tests/unit/test_latency.py", id="a removed module"),
         pytest.param("tests/integration/conftest.py", COHERENCE, RULES, id="fixtures"),
-        pytest.param("docs/internals/format/dlm.md", "tests/unit/dlm/test_wire.py", COHERENCE, id="a page"),
+        pytest.param("docs/internals/format/dlm.md", "tests/unit/test_messages.py", COHERENCE, id="a page"),
         pytest.param("tests/README.md", "tests/unit/test_tidy.py", RULES, id="a page among the tests"),
         pytest.param("Makefile", "tests/unit/test_ci.py", RULES, id="the Makefile"),
     ],

@@ -1,6 +1,5 @@
-"""Compares docs/internals/format/cluster.md with the code."""
+"""The released numbers and bytes of the messages of membership, recovery and fencing."""
 
-import re
 from typing import Any
 
 import msgspec
@@ -9,70 +8,16 @@ import pytest
 from corral.base.ids import MemberId, NodeIncarnation, ViewId
 from corral.base.view import QuorumRecord, Round, Slotted, View
 from corral.base.world import ProcessId
-from corral.cman import group_table, groups, recovery_wire, wire
+from corral.cman import recovery_wire, wire
 from corral.fence import wire as fence
-from corral.node.answers import relaywire
-from corral.node.fencing.keys import wire as keys_wire
-from corral.node.membership import record as stored
 from corral.wire.codec import Codec
-from tests.unit.tables import Page
-
-NAMES = {
-    ViewId: "view id",
-    NodeIncarnation: "incarnation",
-    MemberId: "member",
-    ProcessId: "process",
-    tuple[int, int]: "votes",
-}
-PAGE = Page("cluster.md", NAMES)
-MESSAGES = [
-    *wire.HEARTBEATS.types,
-    *wire.NODE_STATES.types,
-    *wire.MESSAGES.types,
-    *wire.RECORDS.types,
-    *recovery_wire.CODEC.types,
-    *fence.CODEC.types,
-    *relaywire.CODEC.types,
-    *keys_wire.CODEC.types,
-]
-PARTS = [
-    View,
-    QuorumRecord,
-    stored.StoredConfiguration,
-    stored.Revision,
-    Slotted,
-    Round,
-    wire.Carried,
-    groups.ServiceGroup,
-    groups.Entry,
-    recovery_wire.Attachment,
-    recovery_wire.RecoveryState,
-    recovery_wire.NodeProcesses,
-    recovery_wire.WatchdogLimit,
-    group_table.PackedTable,
-    group_table.PackedGroup,
-    group_table.Participant,
-]
 
 
-@pytest.mark.parametrize("message", [*MESSAGES, *PARTS], ids=lambda message: message.__name__)
-def test_a_message_has_the_documented_fields(message: type[msgspec.Struct]) -> None:
-    PAGE.check(message)
-
-
-def test_the_documented_tags_are_those_of_the_code() -> None:
-    assert PAGE.tags() == sorted(message.__struct_config__.tag for message in MESSAGES)
-
-
-def numbers(heading: str) -> list[int]:
-    return [int(number) for number in re.findall(r"^\| (\d+) \|", PAGE.section(heading), flags=re.M)]
-
-
-def test_the_documented_flags_and_reasons_are_those_of_the_code() -> None:
+def test_flags_and_reasons_keep_their_released_numbers() -> None:
     flags = [wire.WILLING, wire.QUIET, wire.FORGOTTEN, wire.STATEFUL, wire.HANGING, wire.ANSWERS, wire.CHANGES]
-    assert numbers("Flags of a node") == [*flags, wire.PATIENT, wire.EXPLAINS]
+    assert [*flags, wire.PATIENT, wire.EXPLAINS] == [1, 2, 4, 8, 16, 32, 64, 128, 256]
     reasons = [wire.PROMISED, wire.UNWILLING, wire.UNREACHABLE, wire.DISPLACING, wire.OUTDATED, wire.WAIT]
-    assert numbers("Reasons of a refusal") == reasons
+    assert reasons == [1, 2, 3, 4, 5, 6]
 
 
 VIEW = View(ViewId(5, 1), (NodeIncarnation(1, 7), NodeIncarnation(2, 9)), quorate=True)

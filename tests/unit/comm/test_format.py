@@ -43,16 +43,12 @@ def test_kinds_and_ports_have_the_documented_numbers() -> None:
         assert getattr(frame, row[1]) == int(row[0]), row[1]
 
 
-@pytest.mark.parametrize("kind", sorted(wire.BODIES))
-def test_bodies_have_the_documented_fields(kind: int) -> None:
-    struct_type = wire.BODIES[kind]
-    rows = table(struct_type.__name__.upper())
-    assert [(int(row[0]), row[1]) for row in rows] == list(enumerate(struct_type.__struct_fields__, 1))
-    assert struct_type.__struct_config__.tag == kind
+def test_the_tag_of_a_body_is_the_kind_of_its_frame() -> None:
+    assert {body.__struct_config__.tag: body for body in wire.CODEC.types} == wire.BODIES
 
 
 def test_refusals_have_the_documented_numbers_and_words() -> None:
-    rows = table("REFUSE", 1)
+    rows = table("Refusals")
     assert {int(row[0]): row[2] for row in rows} == wire.REFUSALS
     for row in rows:
         assert getattr(wire, f"REFUSE_{row[1]}") == int(row[0])

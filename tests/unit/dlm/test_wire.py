@@ -1,53 +1,10 @@
-"""The page with the messages, and the bytes of version 1, compared with the code."""
+"""The bytes of the messages of version 1, compared with the code."""
 
-import re
-import typing
-from pathlib import Path
-
-import msgspec
 import pytest
 
 from corral.api.dlm import LockInfo, ResourceInfo, ResourceUse, WaitInfo
 from corral.base.ids import MemberId
 from corral.dlm import wire
-
-PAGE = Path(__file__).parents[3] / "docs/internals/format/dlm.md"
-TYPES = {bytes: "bytes", int: "int", bool: "bool", bytes | None: "bytes or nil", MemberId: "MemberId"}
-TYPES |= {tuple[int, int] | None: "(int, int) or nil"}
-TYPES |= {list[bytes]: "array of bytes", list[MemberId]: "array of MemberId"}
-TYPES |= {list[wire.RecoverLock]: "array of RecoverLock", list[LockInfo]: "array of LockInfo"}
-TYPES |= {list[wire.ResourceValue]: "array of ResourceValue", wire.ResourceValue | None: "ResourceValue or nil"}
-TYPES |= {tuple[MemberId, ...]: "array of MemberId"}
-TYPES |= {MemberId | None: "MemberId or nil", ResourceInfo | None: "ResourceInfo or nil"}
-TYPES |= {str: "str", list[int]: "array of int", tuple[MemberId, int] | None: "(MemberId, int) or nil"}
-TYPES |= {list[wire.Blocker]: "array of Blocker", list[wire.Holder]: "array of Holder"}
-TYPES |= {list[WaitInfo]: "array of WaitInfo", list[ResourceUse]: "array of ResourceUse"}
-INSIDE = (wire.RecoverLock, wire.ResourceValue, wire.Blocker, wire.Holder, ResourceInfo, LockInfo, WaitInfo)
-INSIDE += (ResourceUse,)
-
-
-def described():
-    """Name -> (number, [(index, field, type)]) according to the page."""
-    messages = {}
-    for line in PAGE.read_text().splitlines():
-        if head := re.match(r"## (?:(\d+) )?(\w+)", line):
-            fields = []
-            messages[head[2]] = (int(head[1]) if head[1] else None, fields)
-        elif row := re.match(r"\| (\d+) \| (\w+) \| ([^|]+) \|", line):
-            fields.append((int(row[1]), row[2], row[3]))
-    return messages
-
-
-def test_the_page_describes_the_messages():
-    coded = {}
-    for kind in (*wire.CODEC.types, *INSIDE):
-        tag = msgspec.inspect.type_info(kind).tag
-        hints = typing.get_type_hints(kind)
-        first = 0 if tag is None else 1
-        fields = [(index, name, TYPES[hints[name]]) for index, name in enumerate(kind.__struct_fields__, first)]
-        coded[kind.__name__] = (tag, fields)
-    assert described() == coded
-
 
 RECORD = wire.RecoverLock(b"n", 5, 5, 3, -1, 8, 2, 9, b"v" * 8, 4, True, (0, 9))
 INFO = LockInfo(MemberId(1, 2, 3), 4, 5, 5, 32, 3, -1, 7, None, (1, 2))

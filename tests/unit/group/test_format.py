@@ -1,37 +1,10 @@
-"""Compares docs/internals/format/groups.md with the code."""
-
-from typing import get_args
+"""The released bytes of the messages of process groups."""
 
 import msgspec
-import pytest
 
-from corral.api.group import GroupChange, GroupMember
+from corral.api.group import GroupMember
 from corral.base.ids import ViewId
 from corral.group import wire
-from corral.ipc import groups as socket
-from tests.unit.tables import Page
-
-NAMES = {
-    ViewId: "view",
-    GroupMember | None: "groupmember",
-    GroupChange: "groupchange",
-    tuple[int, int] | None: "seat",
-    get_args(msgspec.structs.fields(socket.SendBatches)[0].type)[0]: "batch",
-    socket.Item: "item",
-    wire.Entry | wire.Count: "numbered",
-}
-PAGE = Page("groups.md", NAMES)
-TITLES = {socket.StatePart: "StatePart for a member", socket.StateTaken: "StateTaken for a member"}
-MESSAGES = [*wire.CODEC.types, *socket.TO_GROUPS.types, *socket.FROM_GROUPS.types, *get_args(socket.Item)]
-
-
-@pytest.mark.parametrize("message", [*MESSAGES, wire.Entry, wire.Row], ids=lambda message: message.__name__)
-def test_a_message_has_the_documented_fields(message: type[msgspec.Struct]) -> None:
-    PAGE.check(message, TITLES.get(message))
-
-
-def test_the_documented_tags_are_those_of_the_code() -> None:
-    assert PAGE.tags() == sorted(message.__struct_config__.tag for message in MESSAGES)
 
 
 def test_released_bytes_decode() -> None:

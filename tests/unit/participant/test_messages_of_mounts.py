@@ -1,8 +1,4 @@
-"""The page with the messages between mounts, and the bytes of version 1, compared with the code."""
-
-import re
-import typing
-from pathlib import Path
+"""The bytes of version 1 of the messages between mounts, compared with the code."""
 
 import msgspec
 import pytest
@@ -13,15 +9,6 @@ from corral.gfs.cache.restartstate import KeptRange
 from corral.gfs.filelocks import wire
 from corral.participant.filesystem import wire as messages
 from corral.participant.filesystem.wire import CODEC
-
-PAGE = Path(__file__).parents[3] / "docs/internals/format/mounts.md"
-TYPES: dict[object, str] = {int: "int", str: "str", MemberId: "MemberId", list[MemberId]: "array of MemberId"}
-TYPES |= {wire.RecordWait: "RecordWait", list[wire.RecordWait]: "array of RecordWait"}
-TYPES |= {list[wire.RecordHolder]: "array of RecordHolder", list[int]: "array of int"}
-TYPES |= {bool: "bool", list[KeptRange]: "array of KeptRange", list[bytes]: "array of bytes"}
-TYPES |= {list[bytes] | None: "array of bytes or nil"}
-TYPES |= {list[Part]: "array of Part", Part | None: "Part or nil", list[Outcome | None]: "array of Outcome or nil"}
-TYPES |= {dict[int, str]: "map of int to str", bytes: "bytes"}
 
 ME = MemberId(1, 2, 3)
 WAIT = wire.RecordWait(ME, 4, 5, 6, 7, 8, 9, 10, 1, 11, [ME])
@@ -44,23 +31,6 @@ VERSION_1 = [
     (messages.CheckHeld(1, [Part(2, 3, 4, 5)], True), "940f 01 91 9402030405 c3"),
     (messages.HeldChecked(1, [None, Outcome(2, 3, {4: "x"})]), "9310 01 92 c0 96 0203 8104a178 80 c0 c400"),
 ]
-
-
-def test_the_page_describes_the_messages() -> None:
-    described: dict[str, tuple[int | None, list[tuple[int, str, str]]]] = {}
-    for line in PAGE.read_text().splitlines():
-        if head := re.match(r"## (?:(\d+) )?(\w+)", line):
-            fields: list[tuple[int, str, str]] = []
-            described[head[2]] = (int(head[1]) if head[1] else None, fields)
-        elif row := re.match(r"\| (\d+) \| (\w+) \| ([^|]+) \|", line):
-            fields.append((int(row[1]), row[2], row[3]))
-    coded = {}
-    for kind in (*CODEC.types, KeptRange, Part, Outcome, wire.RecordWait, wire.RecordHolder):
-        tag = kind.__struct_config__.tag
-        hints = typing.get_type_hints(kind)
-        numbered = enumerate(kind.__struct_fields__, 0 if tag is None else 1)
-        coded[kind.__name__] = (tag, [(index, name, TYPES[hints[name]]) for index, name in numbered])
-    assert described == coded
 
 
 @pytest.mark.parametrize(("message", "golden"), VERSION_1, ids=lambda value: type(value).__name__)

@@ -1,38 +1,26 @@
-"""Compares docs/internals/format/replicas.md with the code."""
-
-from typing import get_args
+"""Compares the tables of docs/internals/format/replicas.md, which describe the log of a recipe, with the code."""
 
 import msgspec
 import pytest
 
-from corral.ipc import absences
 from corral.recipes import jobs, ledger, log, shareddict, values
 from tests.unit.tables import Page
 
 MAPS = {
     field.type: "map"
-    for state in (ledger.Books, shareddict.Entries, jobs.Lists)
+    for state in (shareddict.Entries, jobs.Lists)
     for field in msgspec.structs.fields(state)
     if isinstance(getattr(state(), field.name), dict)
 }
 PAGE = Page("replicas.md", {ledger.Seat: "seat", tuple[int, int]: "pair", **MAPS})
-TAGGED = [*get_args(ledger.Message), jobs.Put, jobs.Take, jobs.End, log.Change, log.Release]
-OTHERS = [
-    shareddict.Store,
-    ledger.Books,
-    shareddict.Entries,
-    jobs.Lists,
-    jobs.Entry,
-    log.Start,
-    absences.Ask,
-    absences.Absent,
-]
+TAGGED = [jobs.Put, jobs.Take, jobs.End, log.Change, log.Release]
+OTHERS = [shareddict.Store, shareddict.Entries, jobs.Lists, jobs.Entry, log.Start]
 
 
 @pytest.mark.parametrize("message", [*TAGGED, *OTHERS], ids=lambda message: message.__name__)
 def test_a_message_has_the_documented_fields(message: type[msgspec.Struct]) -> None:
-    documented = [(name, kind) for _, name, kind, _ in PAGE.fields(message.__name__)]
-    assert documented == [(field.name, PAGE.word(field.type)) for field in msgspec.structs.fields(message)]
+    fields = enumerate(msgspec.structs.fields(message), 1)
+    assert PAGE.fields(message.__name__) == [(index, field.name, PAGE.word(field.type)) for index, field in fields]
 
 
 def test_the_documented_tags_are_those_of_the_code() -> None:
