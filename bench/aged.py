@@ -35,15 +35,15 @@ CLONES: Final = 30
 TEMPLATE: Final = 128 * MIB
 EXTENTS: Final = 100_000
 CLUSTERS: Final = 4000
-GOALS: Final = {
-    "a plain image": 0.8,
-    "the first writes into a clone": 0.3,
-    "its original, after the clone is removed": 0.8,
-    "aligned to 512 bytes only": 0.7,
-    "also open without O_DIRECT": 0.7,
-    "a backup reads it on this node": 0.5,
-    "a qcow2 image that grows": 0.5,
-}
+RATES: Final = (
+    "a plain image",
+    "the first writes into a clone",
+    "its original, after the clone is removed",
+    "aligned to 512 bytes only",
+    "also open without O_DIRECT",
+    "a backup reads it on this node",
+    "a qcow2 image that grows",
+)
 
 
 def _run(*command: object) -> str:
@@ -75,7 +75,7 @@ def backup(image: Path) -> Iterator[None]:
 
 
 def rates(directory: Path, seconds: float) -> Iterator[float]:
-    """Yields the rate of each row of GOALS."""
+    """Yields the rate of each row of RATES."""
     with removed([fill(directory / name, SIZE) for name in ("image.raw", "base.raw")]) as (image, base):
         yield fio([image], WRITES, seconds).rate
         with removed([copy(base, directory / "clone.raw")]) as clone:
@@ -98,7 +98,7 @@ def thirty(mounts: list[Path], seconds: float, runs: int) -> Row:
     def paths(name: str) -> list[Path]:
         return [mounts[number % len(mounts)] / f"{name}{number}.raw" for number in range(CLONES)]
 
-    row = Row(f"{CLONES} clones of one template start", "/s", 0.5, f"{CLONES} plain images", marked_ratio=True)
+    row = Row(f"{CLONES} clones of one template start", "/s", f"{CLONES} plain images")
     with removed([fill(path, TEMPLATE) for path in paths("plain")]) as plain:
         for _ in range(runs):
             with removed([copy(path.with_name(plain[0].name), path) for path in paths("clone")]) as clones:
@@ -137,9 +137,9 @@ def pauses(directory: Path) -> list[float]:
 
 
 def measure(seconds: float, runs: int) -> list[Row]:
-    rows = [Row(title, "/s", goal, "XFS", marked_ratio=True) for title, goal in GOALS.items()]
-    first = Row(f"the pause for a clone of {EXTENTS:,} extents", "ms", 1, "XFS", marked_ratio=True)
-    second = Row("the pause for a second clone", "ms", 0.5, "the first", marked_ratio=True)
+    rows = [Row(title, "/s", "XFS") for title in RATES]
+    first = Row(f"the pause for a clone of {EXTENTS:,} extents", "ms", "XFS")
+    second = Row("the pause for a second clone", "ms", "the first")
     with xfs(9 * SIZE + SIZE // 2) as plain, written_cluster(6 * SIZE, plain) as layout:
         mounts = [layout.node(node).mount for node in NODES]
         for _ in range(runs):

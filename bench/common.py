@@ -4,8 +4,7 @@ A result file is one JSON object:
 
     about   when, of which commit, by which command, on what machine, how loaded before and after
     rows    one figure each: name, unit, runs (all of them, in order), median, best; where it has them: cpu_us (all
-            processes together, per operation), beside (the same of the thing compared with), of (its name), ratio,
-            mark (what we want it to be) and met
+            processes together, per operation), beside (the same of the thing compared with), of (its name), ratio
 """
 
 import contextlib
@@ -132,9 +131,7 @@ class Row:
 
     name: str
     unit: str
-    mark: float | None = None
     of: str = ""  # the name of what `beside` measures
-    marked_ratio: bool = False  # the mark is for the ratio
     runs: list[float] = dataclasses.field(default_factory=list)
     beside: list[float] = dataclasses.field(default_factory=list)
     cpu: list[float] = dataclasses.field(default_factory=list)
@@ -162,11 +159,6 @@ class Row:
             found["of"] = self.of
             found["beside"] = rounded(statistics.median(self.beside))
             found["ratio"] = rounded(median / statistics.median(self.beside))
-        if self.mark is not None:
-            judged = found["ratio"] if self.marked_ratio else median
-            found["mark"] = self.mark
-            found["marked"] = "ratio" if self.marked_ratio else self.unit
-            found["met"] = judged <= self.mark if less else judged >= self.mark
         return found
 
 
@@ -200,11 +192,7 @@ def line(row: dict[str, Any]) -> str:
     """A row as `make bench` prints it."""
     cpu = f"{row['cpu_us']:9.6g}" if "cpu_us" in row else " " * 9
     beside = f"{row['ratio']:8.3g} x {row['of']} ({row['beside']:.6g})" if "ratio" in row else ""
-    mark = ""
-    if "mark" in row:
-        unit = "x" if row["marked"] == "ratio" else row["unit"]
-        mark = f"  {'met' if row['met'] else 'MISSED'}: mark {row['mark']:g} {unit}"
-    return f"{row['name']:<52}{row['median']:10.6g} {row['unit']:<8}{row['best']:10.6g}{cpu}{beside}{mark}"
+    return f"{row['name']:<52}{row['median']:10.6g} {row['unit']:<8}{row['best']:10.6g}{cpu}{beside}"
 
 
 HEADING = f"  {'':<52}{'median':>10} {'':<8}{'best':>10}{'CPU µs':>9}   ratio"

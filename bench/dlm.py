@@ -250,18 +250,18 @@ def figures(what: str, path: str, count: int) -> Figures:
 class Build:
     """The rows of one of the two builds."""
 
-    def __init__(self, title: str, path: str, rate: float, kept: float) -> None:
+    def __init__(self, title: str, path: str) -> None:
         self.path = path
-        self.pairs = Row(f"{title}: lock+unlock", "/s", mark=rate)
-        self.pairs_beside = Row(f"{title}: lock+unlock beside bare", "/s", mark=0.6, of="bare", marked_ratio=True)
-        self.converts = Row(f"{title}: convert beside bare", "/s", mark=0.6, of="bare", marked_ratio=True)
+        self.pairs = Row(f"{title}: lock+unlock", "/s")
+        self.pairs_beside = Row(f"{title}: lock+unlock beside bare", "/s", of="bare")
+        self.converts = Row(f"{title}: convert beside bare", "/s", of="bare")
         self.inbox = Row(f"{title}: lock+unlock through the inbox", "/s")
-        self.by_with = Row(f"{title}: kept, by `with`", "µs", mark=kept)
+        self.by_with = Row(f"{title}: kept, by `with`", "µs")
         self.by_async = Row(f"{title}: kept, by `async with`", "µs")
-        self.pair = Row(f"{title}: asyncio pair", "µs", mark=10)
-        self.bytes = Row(f"{title}: a million locks, each", "bytes", mark=600)
+        self.pair = Row(f"{title}: asyncio pair", "µs")
+        self.bytes = Row(f"{title}: a million locks, each", "bytes")
         self.pauses = {
-            phase: Row(f"{title}: longest pause while {phase}", "ms", mark=20) for phase in ("made", "held", "dropped")
+            phase: Row(f"{title}: longest pause while {phase}", "ms") for phase in ("made", "held", "dropped")
         }
 
     def engines(self, found: Figures) -> None:
@@ -300,8 +300,8 @@ def main() -> None:
     with tempfile.TemporaryDirectory(prefix="corral-bench-") as directory:
         build(Path(directory))
         builds = (
-            Build("interpreted", f"{ROOT / 'src'}:{ROOT / 'bench'}", 220_000, 0.5),
-            Build("compiled", directory, 700_000, 0.25),
+            Build("interpreted", f"{ROOT / 'src'}:{ROOT / 'bench'}"),
+            Build("compiled", directory),
         )
         print(HEADING)
         for _ in range(options.runs):

@@ -276,11 +276,10 @@ class Bench:
         figures.setdefault(title, []).append((rate, cpu / operations * 1e6))
 
     def _rows(self, title: str, figures: Figures, beside: Figures) -> None:
-        marks = {"create": 2000.0, "sequential write + fsync": 200.0} if title == "one mount" else {}
         for name, runs in figures.items():
             unit = "MB/s" if name.startswith("sequential") else "/s"
             factor = MIB / 1e6 if unit == "MB/s" else 1.0
-            row = Row(f"{title}: {name}", unit, of="ext4", mark=marks.get(name))
+            row = Row(f"{title}: {name}", unit, of="ext4")
             plain = statistics.median(rate for rate, _ in beside[name])
             for rate, cpu in runs:
                 row.add(rate * factor, cpu_us=cpu, beside=plain * factor)

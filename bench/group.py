@@ -33,7 +33,7 @@ from corral.localcluster.layout import Layout
 
 NODES = (1, 2, 3)
 SIZES = {100: "100 B", 1024: "1 KiB", 16384: "16 KiB"}
-MARKS = {100: 100_000.0, 1024: 80_000.0, 16384: 200e6 / 16384}
+COUNTS = {100: 100_000.0, 1024: 80_000.0, 16384: 200e6 / 16384}  # by size: the messages for each of --seconds
 WAYS = {False: "AGREED", True: "SAFE"}
 STATE_MIB = 1024
 
@@ -103,8 +103,8 @@ def rates(layout: Layout, peer: Corosync | None, runs: int, seconds: float) -> I
         for safe, senders in product((False, True), ((2,), (1, 2, 3))):
             for size, words in SIZES.items():
                 sending = "one sender" if len(senders) == 1 else "three senders"
-                row = Row(f"{WAYS[safe]}, {words}, {sending}", "/s", mark=MARKS[size], of="corosync, AGREED")
-                count = int(MARKS[size] * seconds) // len(senders)
+                row = Row(f"{WAYS[safe]}, {words}, {sending}", "/s", of="corosync, AGREED")
+                count = int(COUNTS[size] * seconds) // len(senders)
                 for run in range(runs):
                     rate, cpu = flood(layout, members, f"{row.name} {run}", count, size, senders, safe=safe)
                     beside = None if peer is None or safe else peer.flood(count // 4, size, senders)[0]
@@ -114,10 +114,10 @@ def rates(layout: Layout, peer: Corosync | None, runs: int, seconds: float) -> I
 
 def latencies(layout: Layout, peer: Corosync | None, runs: int) -> Iterator[Row]:
     with programs(layout, latency=1, latency_=2, latency__=3) as members:
-        for safe, mark in ((False, 120.0), (True, 200.0)):
+        for safe in (False, True):
             for member, place in ((members[0], "on the node that orders"), (members[1], "on another node")):
                 name = f"{WAYS[safe]}, one at a time, {place}"
-                row = Row(name, "µs", mark=mark, of="corosync, AGREED")
+                row = Row(name, "µs", of="corosync, AGREED")
                 for _ in range(runs):
                     member.tell(size=100, count=3000, safe=safe)
                     found = member.answer()["us"]
@@ -129,7 +129,7 @@ def latencies(layout: Layout, peer: Corosync | None, runs: int) -> Iterator[Row]
 
 
 def change(layout: Layout, runs: int) -> Row:
-    row = Row("a node lost, 1,000 groups with members on it", "ms", mark=200.0)
+    row = Row("a node lost, 1,000 groups with members on it", "ms")
     for _ in range(runs):
         with programs(layout, change=1, change_=2, change__=3) as members:
             for member in members:
@@ -144,7 +144,7 @@ def change(layout: Layout, runs: int) -> Row:
 
 
 def state(layout: Layout, runs: int) -> Iterator[Row]:
-    speed = Row("a state of 1 GiB taken over by a new member", "MB/s", mark=300.0)
+    speed = Row("a state of 1 GiB taken over by a new member", "MB/s")
     longest = Row("the longest SAFE message meanwhile", "ms")
     for _ in range(runs):
         with programs(layout, donor=2, witness=3, joiner=1) as (donor, witness, joiner):

@@ -1,7 +1,7 @@
 """Whether the work for each item stays the same when there are ten and a hundred times as many.
 
 Each figure is the CPU time that corral's processes spend for one item, or the memory that one item takes. A row
-compares it with the same figure at the smallest size of this run; the mark is 1.5 times as much.
+compares it with the same figure at the smallest size of this run.
 
     directory   files in one directory: made on node 1, listed on node 2, looked up at random on node 3; nodes 1 and 2
                 add more in turn; then node 1 removes the oldest ones by name, and the others by `rm -rf`
@@ -40,7 +40,6 @@ from bench.common import HEADING, Results, Row, Spent, cluster, corralds, partic
 import corral
 from corral.localcluster.layout import Layout
 
-MARK: Final = 1.5  # times the cost at the smallest size
 ASKED: Final = 2_000  # operations that are measured among many others
 TURNS: Final = 200  # the same, if each passes something from one node to another
 AT_ONCE: Final = 500  # requests of one program that are under way
@@ -312,7 +311,7 @@ def main() -> None:
         for size in sizes[1:]:
             for figure, value in scale.measure(size).items():
                 unit = unit_of(figure)
-                row = Row(f"{name}, {size:,}: {figure}", unit, mark=MARK, of=f"at {sizes[0]:,}", marked_ratio=True)
+                row = Row(f"{name}, {size:,}: {figure}", unit, of=f"at {sizes[0]:,}")
                 row.add(value, beside=first[figure])
                 results.add(row)
         results.write(options.json)  # A later failure must not lose an hour of figures.

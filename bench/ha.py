@@ -51,11 +51,11 @@ def restarts(hosts: Hosts, runs: int) -> list[Row]:
     define(hosts, 1, "web", "web")
     hosts.virsh(1, "start", "web")
     hosts.corral("guest", "protect", "web")
-    whole, after = Row("host switched off: kill to QEMU", "ms"), Row("host switched off: replay to QEMU", "ms", 2000)
+    whole, after = Row("host switched off: kill to QEMU", "ms"), Row("host switched off: replay to QEMU", "ms")
     for _ in range(runs):
         for row, seconds in zip((whole, after), restart(hosts, is_off=True), strict=True):
             row.add(1000 * seconds)
-    isolated = Row("host isolated: isolation to QEMU", "ms", 100_000)
+    isolated = Row("host isolated: isolation to QEMU", "ms")
     isolated.add(1000 * restart(hosts, is_off=False)[0])
     hosts.corral("guest", "stop", "--force", "web")
     return [whole, after, isolated]
@@ -93,7 +93,7 @@ def idle(hosts: Hosts, count: int) -> list[Row]:
     time.sleep(10)
     rows, found = [], shares(hosts)
     for name, place in ((f"host with all {count} guests", 0), ("another host", 2)):
-        rows.append(Row(f"idle {name}: CPU time a second that the guests add", "ms", 10))
+        rows.append(Row(f"idle {name}: CPU time a second that the guests add", "ms"))
         rows[-1].add(found[place] - without[place])
         rows.append(Row(f"idle {name}: CPU time a second of service, keeper and libvirtd", "ms", of="without guests"))
         rows[-1].add(found[place] - found[place + 1], beside=without[place] - without[place + 1])

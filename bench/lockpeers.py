@@ -43,8 +43,6 @@ THERE: Final = "the same, mastered on another node"
 KEPT: Final = "the same, kept"
 THREADS: Final = "16 threads in two processes"
 IDLE: Final = "a node without work, detect = "
-MARKS: Final = {HERE: 150, THERE: 300, THREADS: 8000}
-IDLE_MARK: Final = 10  # ms of CPU time a second
 IDLE_SECONDS: Final = 10
 NODES: Final = (1, 2, 3)
 
@@ -206,8 +204,8 @@ def many_threads(connect: Connect, pids: list[int], seconds: float) -> tuple[flo
     return done / seconds, (cpu + spent.cpu) / done * 1e6
 
 
-def idle(title: str, pids: list[int], runs: int, mark: float | None = None) -> Row:
-    row = Row(title, "ms/s", mark=mark)
+def idle(title: str, pids: list[int], runs: int) -> Row:
+    row = Row(title, "ms/s")
     time.sleep(5)  # what follows a start is over
     for _ in range(runs):
         with Spent(pids, own=False) as spent:
@@ -232,7 +230,7 @@ def measure_locks(results: Results, runs: int, seconds: float) -> None:
                 for name, peer in peers.items():  # in turn, so that all have the same minutes of the machine
                     if title in peer.ways:
                         figure, cpu_us = measure(peer.ways[title], peer.pids, seconds)
-                        new = Row(f"{title}: {name}", unit, mark=MARKS.get(title) if name == "corral" else None)
+                        new = Row(f"{title}: {name}", unit)
                         rows.setdefault((title, name), new).add(figure, cpu_us=cpu_us)
     results.add(*rows.values())
 
@@ -241,7 +239,7 @@ def measure_idle(results: Results, runs: int) -> None:
     for detect in (2.0, 0.5):  # the defaults of cluster.toml and of `corral up`
         with cluster(detect=detect) as layout:
             pids = corralds(layout, *NODES) + participants(layout, *NODES)
-            results.add(idle(f"{IDLE}{detect:g}: corral", pids, runs, IDLE_MARK))
+            results.add(idle(f"{IDLE}{detect:g}: corral", pids, runs))
     if why := corosync.missing():
         print(f"without corosync: {why}")
         return

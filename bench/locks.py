@@ -182,11 +182,8 @@ async def kept(space: LockSpace, batches: int = 1000, size: int = 50) -> tuple[f
 class Way:
     """The rows of one way."""
 
-    def __init__(self, title: str, *, mark: float | None = None, echo: bool = False) -> None:
-        more: dict[str, Any] = {"of": "TLS echo", "marked_ratio": True} if echo else {}
-        if echo and mark is None:
-            more["marked_ratio"] = False
-        self.turn = Row(f"{title}: lock+unlock p50", "µs", mark=mark, **more)
+    def __init__(self, title: str, *, echo: bool = False) -> None:
+        self.turn = Row(f"{title}: lock+unlock p50", "µs", "TLS echo" if echo else "")
         self.awaited = Row(f"{title}: both awaited p50", "µs")
         self.rates = {count: Row(f"{title}: {count} in flight", "/s") for count in IN_FLIGHT}
 
@@ -244,8 +241,8 @@ class Bench:
         self._results.add(*way.rows)
 
     def _socket(self) -> None:
-        kept_row = Row("kept, taken again", "µs", mark=1.0)
-        way = Way("socket", mark=120)
+        kept_row = Row("kept, taken again", "µs")
+        way = Way("socket")
 
         async def body(lockspace: str) -> None:
             async with corral.connect(self._sockets[1]) as connected:
@@ -262,7 +259,7 @@ class Bench:
 
     def _remote(self, *, light: bool) -> None:
         title = "remote, light client" if light else "remote"
-        way = Way(title, mark=None if light else 1.6, echo=True)
+        way = Way(title, echo=True)
         echoes = {kind: Row(f"echo beside {title}: {kind} TLS", "µs") for kind in ("bare", "world")}
 
         async def body(lockspace: str, pids: list[int], echo_us: float) -> None:

@@ -22,7 +22,6 @@ these rows, a second filesystem with the mount options of --against takes its tu
 """
 
 import argparse
-import dataclasses
 import mmap
 import os
 import random
@@ -59,13 +58,11 @@ GUESTS: Final = 8
 SMALL: Final = 8 * MIB  # the image of one of these guests, and of the quiet one
 INTERVAL: Final = 0.002  # seconds between two requests of the quiet guest
 PART: Final = 500  # blocks
-CPU_GOAL: Final = 0.7
 OWN, OTHER = "corral", "against"
 
 
 class Case(NamedTuple):
     title: str
-    goal: float | None  # the figure of corral, as a part of that of its peer
     work: str  # options of fio, or a shell command that runs in an empty directory beside the images
 
 
@@ -73,34 +70,26 @@ COPY: Final = "cp --reflink=never --sparse=never ../image new && sync new"
 CLONE: Final = "import os\nwhile os.copy_file_range(0, 1, 1 << 40): pass"  # `cp` would make a call for each extent.
 GREEDY: Final = "--direct=1 --ioengine=libaio --bs=1M --iodepth=32 --numjobs=4 --time_based --runtime=${MS}ms"
 CASES: Final = {
-    "deep-read": Case("LUN of 4 ms, 8 guests with 32 reads", 0.6, "--rw=randread --iodepth=32"),
-    "deep-write": Case("LUN of 4 ms, 8 guests with 32 writes", 0.5, "--rw=randwrite --iodepth=32"),
-    "deep-dsync": Case("LUN of 4 ms, 8 guests with 4 O_DSYNC writes", 0.9, "--rw=randwrite --iodepth=4 --sync=dsync"),
-    "bare-read": Case("32 reads in flight", 0.7, "--rw=randread --iodepth=32"),
-    "bare-write": Case("32 writes in flight", 0.7, "--rw=randwrite --iodepth=32"),
-    "bare-uring": Case("32 reads by io_uring", 0.75, "--rw=randread --iodepth=32 --ioengine=io_uring"),
-    "bare-single": Case("one read at a time", 0.7, "--rw=randread"),
-    "bare-sync": Case("one write with fdatasync", 0.7, "--rw=randwrite --fdatasync=1"),
-    "quiet-idle": Case("a quiet guest alone", None, "sleep ${MS}e-3"),
-    "quiet-clone": Case("a quiet guest beside a clone", 3, '"$PYTHON" -Sc "$CLONE" < fragments > new; sync new'),
+    "deep-read": Case("LUN of 4 ms, 8 guests with 32 reads", "--rw=randread --iodepth=32"),
+    "deep-write": Case("LUN of 4 ms, 8 guests with 32 writes", "--rw=randwrite --iodepth=32"),
+    "deep-dsync": Case("LUN of 4 ms, 8 guests with 4 O_DSYNC writes", "--rw=randwrite --iodepth=4 --sync=dsync"),
+    "bare-read": Case("32 reads in flight", "--rw=randread --iodepth=32"),
+    "bare-write": Case("32 writes in flight", "--rw=randwrite --iodepth=32"),
+    "bare-uring": Case("32 reads by io_uring", "--rw=randread --iodepth=32 --ioengine=io_uring"),
+    "bare-single": Case("one read at a time", "--rw=randread"),
+    "bare-sync": Case("one write with fdatasync", "--rw=randwrite --fdatasync=1"),
+    "quiet-idle": Case("a quiet guest alone", "sleep ${MS}e-3"),
+    "quiet-clone": Case("a quiet guest beside a clone", '"$PYTHON" -Sc "$CLONE" < fragments > new; sync new'),
     "quiet-untar": Case(
-        "a quiet guest beside an untar", 3, 'for n in 1 2 3; do mkdir $n; tar -C $n -xf "$TAR"; done; sync -f .'
+        "a quiet guest beside an untar", 'for n in 1 2 3; do mkdir $n; tar -C $n -xf "$TAR"; done; sync -f .'
     ),
-    "quiet-copy": Case("a quiet guest beside a copy", None, COPY),
-    "quiet-greedy": Case("a quiet guest beside greedy ones", None, f"fio --name=greedy --filename=../image {GREEDY}"),
-    "copy-restore": Case("restore of an image", 0.5, 'dd if="$BACKUP" of=new bs=64k conv=fsync status=none'),
-    "copy-cp": Case("cp of an image", None, COPY),
-    "copy-read": Case("buffered read of an image", 0.5, "dd if=../image of=/dev/null bs=1M status=none"),
+    "quiet-copy": Case("a quiet guest beside a copy", COPY),
+    "quiet-greedy": Case("a quiet guest beside greedy ones", f"fio --name=greedy --filename=../image {GREEDY}"),
+    "copy-restore": Case("restore of an image", 'dd if="$BACKUP" of=new bs=64k conv=fsync status=none'),
+    "copy-cp": Case("cp of an image", COPY),
+    "copy-read": Case("buffered read of an image", "dd if=../image of=/dev/null bs=1M status=none"),
 }
 GROUPS: Final = ("deep", "bare", "quiet", "copy", "restart", "parts")
-
-
-@dataclasses.dataclass
-class LunRow(Row):
-    against: str = ""  # the mount options, if this repeats the previous row for the second filesystem
-
-    def as_json(self) -> dict[str, Any]:
-        return super().as_json() | {"table": "lun", "against": self.against}
 
 
 def in_turns(peers: dict[str, Peer], runs: int, measure: Callable[[Peer], T]) -> dict[str, list[T]]:
@@ -216,12 +205,12 @@ class Rig:
             fill(peer.mounts[0] / "image", self._size)
         return peers
 
-    def _rows(self, title: str, unit: str, goal: float | None, found: dict[str, list[Any]]) -> Iterator[Row]:
+    def _rows(self, title: str, unit: str, found: dict[str, list[Any]]) -> Iterator[Row]:
         """`found` has for each run the figure, and perhaps its CPU time. Its first peer is the comparison."""
         of, against = next(iter(found)), self._options.against
-        rows = {OWN: LunRow(title, unit, goal, of, True)}
+        rows = {OWN: Row(title, unit, of)}
         if OTHER in found:
-            rows[OTHER] = LunRow(f"{title} ({against})", unit, of=of, against=against)
+            rows[OTHER] = Row(f"{title} ({against})", unit, of)
         for name, row in rows.items():
             for (figure, cpu_us), (beside, _) in zip(found[name], found[of], strict=True):
                 row.add(figure, cpu_us=cpu_us, beside=beside)
@@ -253,7 +242,7 @@ class Rig:
                 fill(peer.mounts[0] / str(guest), SMALL)
         for case in self._cases:
             found = self._guests({"bare LUN": bare} | peers, case, GUESTS, SMALL)
-            yield from self._rows(case.title, "/s", case.goal, found)
+            yield from self._rows(case.title, "/s", found)
 
     def bare(self) -> Iterator[Row]:
         bare, peers = Peer([self._lun()], []), self._corrals(self._lun)
@@ -261,10 +250,9 @@ class Rig:
             fill(peer.mounts[0] / "0", self._size)
         for case in self._cases:
             found = self._guests({"bare LUN": bare} | peers, case, 1, self._size)
-            yield from self._rows(case.title, "/s", case.goal, found)
+            yield from self._rows(case.title, "/s", found)
             own, other = ([cpu_us for _, cpu_us in found.get(name, [])] for name in (OWN, OTHER))
-            goal = CPU_GOAL if other else None
-            yield LunRow(f"{case.title}, CPU time", "µs", goal, self._options.against, True, own, other)
+            yield Row(f"{case.title}, CPU time", "µs", self._options.against, runs=own, beside=other)
 
     def quiet(self) -> Iterator[Row]:
         def measure(case: Case, peer: Peer) -> tuple[float, ...]:
@@ -280,9 +268,9 @@ class Rig:
             fill(peer.mounts[0] / "quiet", SMALL)
         for case in self._cases:
             found = in_turns(peers, self._options.runs, partial(measure, case))
-            for index, (what, goal) in enumerate((("median", case.goal), ("p99", None), ("worst", None))):
+            for index, what in enumerate(("median", "p99", "worst")):
                 figures = {name: [(run[index], None) for run in runs] for name, runs in found.items()}
-                yield from self._rows(f"{case.title}, {what}", "ms", goal, figures)
+                yield from self._rows(f"{case.title}, {what}", "ms", figures)
 
     def copy(self) -> Iterator[Row]:
         def measure(case: Case, peer: Peer) -> tuple[float, float]:
@@ -295,10 +283,10 @@ class Rig:
         self._environment["BACKUP"] = str(fill(self._directory(MEMORY) / "backup", self._size, direct=False))
         for case in self._cases:
             found = in_turns(peers, self._options.runs, partial(measure, case))
-            yield from self._rows(case.title, "MB/s", case.goal, found)
+            yield from self._rows(case.title, "MB/s", found)
 
     def restart(self) -> Iterator[Row]:
-        row, layout = LunRow("first write after a restart, 20 TiB at 80 %", "s", 0.1), self._cluster()
+        row, layout = Row("first write after a restart, 20 TiB at 80 %", "s"), self._cluster()
         lun = self._stack.enter_context(loop_device(sparse(self._directory(MEMORY) / "lun", 20 << 40), direct=False))
         (mount,) = self._mount(layout, OWN, lun, self._options.mount_options).mounts
         images = [sparse(mount / f"thin{run}", 100 << 30) for run in range(self._options.runs)]
@@ -319,7 +307,7 @@ class Rig:
             version.corral("up", "--nodes=2", "--mount", f"--detect={DETECT}", "--dir", layout.root)
             peers[name] = Peer([layout.node(node).mount for node in (1, 2)], common.participants(layout, 1, 2))
         found = in_turns(peers, self._options.runs, partial(overwrite_parts, seconds=self._options.seconds))
-        yield from self._rows("two nodes overwrite parts of one file", "/s", 0.95, found)
+        yield from self._rows("two nodes overwrite parts of one file", "/s", found)
 
 
 def measure(options: argparse.Namespace) -> Iterator[Row]:

@@ -45,15 +45,15 @@ MEGABYTES: Final = 128
 PAGE: Final = 4096
 SYNCED: Final = 100  # operations with a flush in each row
 ADDRESS: Final = "192.0.2.1"  # of MooseFS, which refuses the loopback; it exists only in a namespace of its own
-MARKS: Final = {
-    "create": 5000, "stat": 18000, "ls -l, entries": 25000, "rename": 7000, "unlink": 8000, "4 KiB files": 5000,
-    "4 KiB files + fsync": 800, "fsync of an overwritten block": 2500, "random read, O_DIRECT": 10000,
-    "sequential write": 480, "sequential read, cold": 600, "dbench": 50, "untar": 0.3,
-    "git clone": 0.9, "rm -rf": 0.12,
-    "stat of another node's files": 8000, "unlink of another node's files": 4000, "locked append in turn": 2000,
-    "changed data handed over": 1500, "record lock in turn": 12000, "nodes create in one directory": 5000,
-    "nodes overwrite parts of one file": 9000, "locked update in turn": 1600,
-}  # fmt: skip
+TITLES: Final = (
+    "create", "stat", "ls -l, entries", "rename", "unlink", "4 KiB files",
+    "4 KiB files + fsync", "fsync of an overwritten block", "random read, O_DIRECT",
+    "sequential write", "sequential read, cold", "dbench", "untar",
+    "git clone", "rm -rf",
+    "stat of another node's files", "unlink of another node's files", "locked append in turn",
+    "changed data handed over", "record lock in turn", "nodes create in one directory",
+    "nodes overwrite parts of one file", "locked update in turn",
+)  # fmt: skip
 UNITS: Final = {
     "sequential write": "MB/s", "sequential read, cold": "MB/s", "dbench": "MB/s", "untar": "s", "git clone": "s",
     "rm -rf": "s",
@@ -385,10 +385,10 @@ def main() -> None:
                 found.setdefault(name, []).append(Work(peer, options.files, run, found_sources).figures)
     results = Results("peers", files=options.files)
     print(HEADING)
-    for title in MARKS:
+    for title in TITLES:
         for name, runs in found.items():
             if title in runs[0]:
-                row = Row(f"{title}: {name}", UNITS.get(title, "/s"), mark=MARKS[title] if name == "corral" else None)
+                row = Row(f"{title}: {name}", UNITS.get(title, "/s"))
                 for figures in runs:
                     row.add(figures[title].figure, cpu_us=figures[title].cpu_us)
                 results.add(row)

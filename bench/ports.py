@@ -146,9 +146,9 @@ def running(server: Callable[..., None], *arguments: Any) -> Iterator[int]:
 
 
 def measure(results: Results, runs: int) -> None:
-    trip = Row("round trip, asyncio", "µs", 1.5, "ZeroMQ", marked_ratio=True)
-    threads = Row("round trip, from a thread", "µs", 1.5, "ZeroMQ", marked_ratio=True)
-    rate = Row("messages of 100 B, asyncio", "/s", 200_000, "ZeroMQ")
+    trip = Row("round trip, asyncio", "µs", "ZeroMQ")
+    threads = Row("round trip, from a thread", "µs", "ZeroMQ")
+    rate = Row("messages of 100 B, asyncio", "/s", "ZeroMQ")
     import zmq
 
     public, secret = zmq.curve_keypair()

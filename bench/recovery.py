@@ -164,7 +164,6 @@ def main() -> None:
         name: Row(f"kill -9 to {name}" if name != "longest gap" else "longest gap of a survivor's writer", "ms")
         for name in (*STEPS, "lock handed over", "longest gap", "resumed")
     }
-    rows["resumed"].mark = 2000
     with cluster(mount=True, size="512M", over=options.over) as layout:
         for run in range(options.runs):
             if run:

@@ -8,6 +8,9 @@
     search   A half-full LUN of 20 TiB has lost a dinode and the header of a group: the blocks that the check searches.
     aged     CPU time of a check for each extent, with four thin images whose extents lie at random in 200 groups.
 
+This program stores no results, so its targets stand here: `check` takes at most 10 times the CPU time of e2fsck, `scan`
+reaches 0.7 of dd, `search` reads only the groups in doubt, and `aged` takes at most 10 µs.
+
     python -m bench.repair [--only NAME]... [--files 200000 2000000]
 
 It needs root, e2fsprogs and xfsprogs. Run it with the compiled wheel: `python -m bench.wheel repair`.

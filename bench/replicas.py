@@ -65,7 +65,7 @@ def clear(site: Site) -> None:
 
 
 def first(image: Path, site: Site, size: int, runs: int) -> list[Row]:
-    row = Row("the first transfer of a sparse image, of its data", "MB/s", 0.7, "ssh cat", True)
+    row = Row("the first transfer of a sparse image, of its data", "MB/s", "ssh cat")
     fio([sparse(image, 2 * size)], f"{FILL} --rw=write:1m --io_size=50%", 3600, once=True)
     fio([dense := sparse(image.parent.with_name("dense"), size)], f"{FILL} --rw=write", 3600, once=True)
     snapshot(image)
@@ -93,10 +93,10 @@ def changes(image: Path, site: Site, size: int, runs: int) -> list[Row]:
         return timed("restic", "--quiet", "--no-cache", "--repo", site.directory / "restic", *words)[0]
 
     name = f"a transfer after 1 % of {size >> 30} GiB has changed"
-    by_rsync, by_restic = (Row(f"{name}, beside {peer}", "s", 0.2, peer, True) for peer in ("rsync", "restic"))
-    traffic = Row("its bytes, of the changed ones", "times", 1.2)
-    new, aged = (Row(f"a transfer without changes, after {it}", "s", 1, "ssh cp") for it in ("the first", "changes"))
-    guest = Row("random reads of a guest during a transfer at 1 MiB/s", "/s", 0.8, "the same before", True)
+    by_rsync, by_restic = (Row(f"{name}, beside {peer}", "s", peer) for peer in ("rsync", "restic"))
+    traffic = Row("its bytes, of the changed ones", "times")
+    new, aged = (Row(f"a transfer without changes, after {it}", "s", "ssh cp") for it in ("the first", "changes"))
+    guest = Row("random reads of a guest during a transfer at 1 MiB/s", "/s", "the same before")
     fio([sparse(image, size)], f"{FILL} --rw=write", 3600, once=True)
     snapshot(image)
     point = send(image, site.target)[1]["point"]
@@ -129,7 +129,7 @@ def changes(image: Path, site: Site, size: int, runs: int) -> list[Row]:
 
 
 def memory(image: Path, site: Site, extents: int) -> list[Row]:
-    row, peaks = Row(f"peak memory of sender or receiver, {extents:,} extents", "MB", 200), []
+    row, peaks = Row(f"peak memory of sender or receiver, {extents:,} extents", "MB"), []
     fragmented(image, extents)
     os.truncate(image, 1 << 40)
     for _ in range(2):

@@ -71,7 +71,7 @@ def main() -> None:
     parser.add_argument("--output", type=Path, help="write the results to this file")
     arguments = parser.parse_args()
     results = Results("restarts", detect=arguments.detect)
-    own = Row("pause on the node that restarts", "s", mark=arguments.detect + ALLOWANCE_S)
+    own = Row("pause on the node that restarts", "s")
     others, whole = Row("longest write on the other nodes", "s"), Row("corral node restart", "s")
     with cluster(mount=True, size="4G", detect=arguments.detect) as layout:
         with ExitStack() as stack:
@@ -93,6 +93,7 @@ def main() -> None:
         print(f"  {corral('gfs', 'fsck', str(layout.disk)).strip().splitlines()[-1]}")
     results.add(own, others, whole)
     print(f"  the longest of {arguments.restarts} pauses: {max(own.runs):.2f} s")
+    print(f"  the target for the median: {arguments.detect + ALLOWANCE_S:g} s")
     if arguments.output:
         results.write(arguments.output)
 

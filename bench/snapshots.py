@@ -56,9 +56,9 @@ def guest(image: Path) -> Iterator[None]:
 
 
 def pause(mount: Path, plain: Path, extents: int, runs: int) -> list[Row]:
-    last = Row(f"the pause for a snapshot of {extents:,} extents", "ms", 300, "XFS")
+    last = Row(f"the pause for a snapshot of {extents:,} extents", "ms", "XFS")
     whole = Row("the preparation of that snapshot", "s")
-    internal = Row("that pause, beside an internal snapshot", "ms", None, "qcow2", runs=last.runs)
+    internal = Row("that pause, beside an internal snapshot", "ms", "qcow2", runs=last.runs)
     with removed([plain / "image.qcow2"]) as (image,):
         create = ["qemu-img", "create", "-qfqcow2", "-opreallocation=metadata,extent_size_hint=0"]
         subprocess.run([*create, image, str(extents << 16)], check=True)
@@ -111,12 +111,12 @@ def age(mount: Path, pids: list[int], runs: int) -> list[Row]:
     def overwriting() -> float:
         return fio([image], WRITES, 3).rate
 
-    reads = Row(f"random reads after {SNAPSHOTS} snapshots, with {KEPT} kept", "/s", 0.8, "a new image", True)
+    reads = Row(f"random reads after {SNAPSHOTS} snapshots, with {KEPT} kept", "/s", "a new image")
     first, later = (
-        Row(f"{kind} while {KEPT} snapshots are deleted", "/s", 0.8, "the same before", True)
+        Row(f"{kind} while {KEPT} snapshots are deleted", "/s", "the same before")
         for kind in ("first writes after a snapshot", "overwrites")
     )
-    control = Row("overwrites beside a process that only computes", "/s", None, "the same before")
+    control = Row("overwrites beside a process that only computes", "/s", "the same before")
     (mount / "aged").mkdir()
     subject = directories.subject_of(str(mount / "aged"), {"home": str(mount)})
     with removed([fill(mount / name, SIZE) for name in ("aged/image.raw", "new.raw")]) as (image, new):
@@ -152,7 +152,7 @@ def listing(mount: Path, socket: Path) -> list[Row]:
             (place / f"{each.id}@home").mkdir()
             (place / f"{each.id}.manifest").write_bytes(encode(each))
     os.sync()
-    rows = [Row(f"`list` of {GUESTS} guests with {EACH} snapshots, {when}", "s", 2) for when in ("first", "again")]
+    rows = [Row(f"`list` of {GUESTS} guests with {EACH} snapshots, {when}", "s") for when in ("first", "again")]
     for row in rows:
         began = time.perf_counter()
         common.corral("--socket", str(socket), "snapshot", "list")

@@ -54,7 +54,6 @@ from bench import aged, common, lun
 from bench.common import HEADING, Missing, Results, Row, until
 from bench.guests import NODES, Run, fill, fio, removed, repeated, servers_of, sparse, written_cluster
 from bench.peers import MIB, PAGE, Peer, moosefs
-from bench.report import vm_tables
 from tests.support.real import mountns
 
 from corral.api.scrubs import ScrubOptions
@@ -77,20 +76,19 @@ RANDOM_WRITE: Final = "--rw=randwrite --bs=4k --iodepth=32 --end_fsync=1"
 class Load(NamedTuple):
     title: str
     options: str  # of fio
-    goal: float  # the rate of corral, as a part of the rate of the peer `of`
     unit: str = "/s"
     of: str = "floor"
 
 
 LOADS: Final = {
-    "randread": Load("random read 4 KiB, 32 in flight", RANDOM_READ, 0.75),
-    "randwrite": Load("random write 4 KiB, 32 in flight", RANDOM_WRITE, 0.75),
-    "single": Load("random read, one at a time", "--rw=randread --bs=4k --iodepth=1", 0.9),
-    "sync": Load("write and fdatasync", "--rw=randwrite --bs=4k --iodepth=1 --fdatasync=1", 0.9),
-    "read": Load("read 1 MiB", "--rw=read --bs=1M --iodepth=4", 0.85, "MB/s"),
-    "write": Load("write 1 MiB", "--rw=write --bs=1M --iodepth=4 --end_fsync=1", 0.85, "MB/s"),
+    "randread": Load("random read 4 KiB, 32 in flight", RANDOM_READ),
+    "randwrite": Load("random write 4 KiB, 32 in flight", RANDOM_WRITE),
+    "single": Load("random read, one at a time", "--rw=randread --bs=4k --iodepth=1"),
+    "sync": Load("write and fdatasync", "--rw=randwrite --bs=4k --iodepth=1 --fdatasync=1"),
+    "read": Load("read 1 MiB", "--rw=read --bs=1M --iodepth=4", "MB/s"),
+    "write": Load("write 1 MiB", "--rw=write --bs=1M --iodepth=4 --end_fsync=1", "MB/s"),
     "thin": Load(
-        "random write 64 KiB into a thin image", "--rw=randwrite --bs=64k --iodepth=8 --end_fsync=1", 0.6, of="plain"
+        "random write 64 KiB into a thin image", "--rw=randwrite --bs=64k --iodepth=8 --end_fsync=1", of="plain"
     ),
 }
 
@@ -129,15 +127,15 @@ def compare(load: Load, peers: dict[str, Peer], options: argparse.Namespace) -> 
             row.add(run.rate if load.unit == "/s" else run.megabytes, cpu_us=run.cpu_us if pids else None)
     if "corral" in rows and load.of in rows:
         own = rows["corral"]
-        own.beside, own.of, own.mark, own.marked_ratio = rows[load.of].runs, load.of, load.goal, True
+        own.beside, own.of = rows[load.of].runs, load.of
     return list(rows.values())
 
 
 # --- the rows of corral alone ----------------------------------------------------------------------------------------
 
 
-def single(name: str, unit: str, figure: float, mark: float | None = None) -> Row:
-    return Row(name, unit, mark, runs=[figure])
+def single(name: str, unit: str, figure: float) -> Row:
+    return Row(name, unit, runs=[figure])
 
 
 class Guests:
@@ -161,8 +159,8 @@ class Guests:
         return sum(figures["glock"][name] for figures in mounts)
 
     def eight(self) -> list[Row]:
-        together = Row("eight guests, together", "/s", 0.9, "one guest", marked_ratio=True)
-        least = Row("eight guests, the slowest", "/s", 0.5, "an equal share", marked_ratio=True)
+        together = Row("eight guests, together", "/s", "one guest")
+        least = Row("eight guests, the slowest", "/s", "an equal share")
         process = Path(f"/proc/{common.mount_process(self._layout, 1)}")
         with removed([fill(self._mounts[0] / f"guest{n}.img", self._share) for n in range(GUESTS)]) as paths:
             (process / "clear_refs").write_text("5")  # the peak begins anew
@@ -171,7 +169,7 @@ class Guests:
                 together.add(run.rate, cpu_us=run.cpu_us, beside=one.rate)
                 least.add(min(run.rates), beside=run.rate / GUESTS)
             peak = int(re.findall(r"VmHWM:\s+(\d+)", (process / "status").read_text())[0]) * 1024
-        return [together, least, single("eight guests, peak memory of the mount", "MB", peak / 1e6, 200)]
+        return [together, least, single("eight guests, peak memory of the mount", "MB", peak / 1e6)]
 
     def watched(self) -> list[Row]:
         there = self._mounts[1]
@@ -184,7 +182,7 @@ class Guests:
             for command in commands:
                 subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
 
-        row = Row("a guest that another node watches", "/s", 0.9, "unwatched", marked_ratio=True)
+        row = Row("a guest that another node watches", "/s", "unwatched")
         for _ in range(self._options.runs):
             alone = self._fio([self._image], RANDOM_WRITE)
             with repeated(look, 1.0):
@@ -193,7 +191,7 @@ class Guests:
         return [row]
 
     def scrubbed(self) -> list[Row]:
-        rows = [Row(f"a guest while node {node} scrubs", "/s", 0.9, "no scrub", marked_ratio=True) for node in (2, 1)]
+        rows = [Row(f"a guest while node {node} scrubs", "/s", "no scrub") for node in (2, 1)]
         many = self._mounts[0] / "many"
         many.mkdir()
         for number in range(SCRUBBED_FILES):
@@ -218,7 +216,7 @@ class Guests:
             requests = self._lock_count("requests") - before
         return [
             single("a base image on three nodes, reads", "/s", run.rate),
-            single("a base image on three nodes, lock requests", "times", requests, 0),
+            single("a base image on three nodes, lock requests", "times", requests),
         ]
 
     def beside(self) -> list[Row]:
@@ -238,8 +236,8 @@ class Guests:
         with removed([here]), repeated(probe, 0.1):
             self._fio([self._image], "--rw=randwrite --bs=1M --iodepth=64 --end_fsync=1")
         return [
-            single("beside load, longest fsync of another file", "ms", max(syncs) * 1000, 1000),
-            single("beside load, longest read by another node", "ms", max(reads) * 1000, 1000),
+            single("beside load, longest fsync of another file", "ms", max(syncs) * 1000),
+            single("beside load, longest read by another node", "ms", max(reads) * 1000),
         ]
 
     def extents(self) -> list[Row]:
@@ -247,7 +245,7 @@ class Guests:
         count, layout = self._options.extents, self._layout
         apart = (1 << 40) // count // PAGE * PAGE
         title, options = f"1 TiB in {count:,} extents", f" --blockalign={apart}"
-        first = Row(f"{title}, first run after a mount", "/s", None, "an ordinary image")
+        first = Row(f"{title}, first run after a mount", "/s", "an ordinary image")
         rows, free = [first], shutil.disk_usage(self._mounts[0]).free
         with removed([sparse(self._mounts[0] / "scattered.img", apart * count)]) as paths:
             number, mounts = paths[0].stat().st_ino, LocalCluster(layout, layout.load(), print).mounts
@@ -259,7 +257,7 @@ class Guests:
             run, plain = self._fio(paths, RANDOM_READ + options), self._fio([self._image], RANDOM_READ)
             first.add(run.rate, cpu_us=run.cpu_us, beside=plain.rate)
             for what, load in (("read", RANDOM_READ), ("write", RANDOM_WRITE)):
-                rows.append(Row(f"{title}, random {what}", "/s", 0.9, "an ordinary image", True))
+                rows.append(Row(f"{title}, random {what}", "/s", "an ordinary image"))
                 for _ in range(self._options.runs):
                     plain, run = self._fio([self._image], load), self._fio(paths, load + options)
                     rows[-1].add(run.rate, cpu_us=run.cpu_us, beside=plain.rate)
@@ -267,7 +265,7 @@ class Guests:
         # The image is freed in the background, which would disturb the next row.
         common.until(lambda: shutil.disk_usage(self._mounts[0]).free > free - 8 * MIB, "the next row", 600)
         peak = int(re.findall(r"VmHWM:\s+(\d+)", status)[0]) * 1024
-        return [*rows, single(f"{title}, peak memory of the mount", "MB", peak / 1e6, 200)]
+        return [*rows, single(f"{title}, peak memory of the mount", "MB", peak / 1e6)]
 
     def install(self) -> list[Row]:
         """Unmounts, because only the disk shows the extents. So this is the last row."""
@@ -282,7 +280,7 @@ class Guests:
         return [
             single("eight installations, together", "MB/s", run.megabytes),
             single("eight installations, hand-overs", "times", handed),
-            single("eight installations, mean extent", "MiB", min(mean_extents(self._layout.disk, inodes)) / MIB, 1),
+            single("eight installations, mean extent", "MiB", min(mean_extents(self._layout.disk, inodes)) / MIB),
         ]
 
 
@@ -422,7 +420,6 @@ def main() -> None:
         results.add(row)
     if options.json or options.is_whole:
         results.write(options.json)
-        print("", *vm_tables(options.json or common.RESULTS / "vm.json"), sep="\n\n")
 
 
 if __name__ == "__main__":

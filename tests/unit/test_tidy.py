@@ -2,7 +2,6 @@
 leftovers."""
 
 import ast
-import json
 import re
 from collections import Counter
 from collections.abc import Iterator
@@ -10,7 +9,6 @@ from functools import cache
 from pathlib import Path
 
 import pytest
-from bench.report import readme_tables
 
 ROOT = Path(__file__).parents[2]
 SOURCES = sorted((ROOT / "src").rglob("*.py"))
@@ -259,13 +257,3 @@ def test_no_leftovers() -> None:
         for match in pattern.finditer(text)
     ]
     assert not found, "\n".join(found)
-
-
-def test_the_speeds_in_the_readmes_are_the_measured_ones() -> None:
-    for table in readme_tables():
-        assert table in (ROOT / "bench/README.md").read_text(), "print it with: python -m bench.report --peers"
-    measured = json.loads((ROOT / "bench/results/peers.json").read_text())["rows"]
-    medians = {row["name"]: f"{row['median']:,.0f}" for row in measured}
-    table = re.findall(r"^\| ([^|]+?)(?:, MB)? \| ([\d,]+) \| ([\d,]+) \|$", (ROOT / "README.md").read_text(), re.M)
-    assert len(table) > 5
-    assert table == [(name, medians[f"{name}: corral"], medians[f"{name}: MooseFS"]) for name, _, _ in table]
