@@ -120,6 +120,7 @@ nav:
       - docs/recover/site.md
   - Python:
       - docs/python/locks.md
+      - docs/python/lock-flags.md
       - docs/python/recipes.md
       - docs/python/files.md
       - docs/python/integrations.md
@@ -140,8 +141,8 @@ nav:
       - docs/reference/posix.md
       - docs/reference/health.md
       - docs/reference/metrics.md
-      - docs/reference/lock-flags.md
       - docs/reference/sizes.md
+      - docs/reference/versions.md
       - corral: reference/corral.md
       - corral.recipes: reference/corral.recipes.md
       - corral.sync: reference/corral.sync.md
