@@ -39,10 +39,12 @@ RECORDING: Final = {"seed": 0, "steps": [[["lock", 0, 1, "NL", 8], [0, [0, "ast"
 
 def fields(value: Any) -> Any:
     """The parts on which a program relies: the keys of a map, and the type of each value.
-    Keys that are node numbers are one."""
+    Keys that are node numbers are one, and so are keys that are paths."""
     if isinstance(value, dict):
         if value and all(key.isdigit() for key in value):
             return {"NODE": merged(map(fields, value.values()))}
+        if value and all(key.startswith("/") for key in value):
+            return {"PATH": merged(map(fields, value.values()))}
         return {key: fields(each) for key, each in value.items()}
     if isinstance(value, list):
         return [merged(map(fields, value))] if value else []
@@ -182,7 +184,7 @@ def of_the_settings(corral: Version, home: Path) -> dict[str, Any]:
 
 
 @contextmanager
-def _mounted(corral: Version, home: Path) -> Iterator[Path]:
+def mounted(corral: Version, home: Path) -> Iterator[Path]:
     mount = home / "measured"
     mount.mkdir(exist_ok=True)
     corral.corral("gfs", "mount", home / "disk.img", mount, CORRAL_SOCKET=home / "node1" / "corrald.sock")
@@ -197,8 +199,11 @@ def of_a_mount(corral: Version, home: Path) -> dict[str, Any]:
     and FUSE."""
     questions = Questions(corral, home / "node1" / "corrald.sock")
     ask = questions.ask
-    with _mounted(corral, home) as mount:
+    with mounted(corral, home) as mount:
         ask("gfs clone", mount / "large", mount / "cloned")
+        with questions.following("gfs diff", mount / "images/golden", mount / "images/guest") as note:
+            note(lambda changed: changed["has_data"])
+        ask("gfs ack", mount)
         with (mount / "cloned").open("r+b"):
             until(lambda: "pid" in str(ask("gfs openers", mount / "cloned", accept=(0, 1))), "the open file")
         ask("gfs grow", mount, "--dry-run")
@@ -219,6 +224,9 @@ def of_a_mount(corral: Version, home: Path) -> dict[str, Any]:
     (home / "node1" / "mnt-vms" / "guest.raw").write_bytes(b"disk" * (1 << 18))
     ask("datastore list", "--dir", home)
     ask("datastore grow", "vms", "--dir", home)
+    ask("datastore trim", "vms", "off", "--dir", home)
+    ask("datastore start", "vms", "--dir", home)
+    ask("datastore stop", "vms", "--dir", home)
     ask("datastore remove", "vms", "--yes", "--dir", home)
     return questions.found
 
@@ -232,7 +240,7 @@ def metrics(corral: Version, home: Path) -> dict[str, Any]:
         text = file.read_text()
         return text if "\ncorral_participants_silent 0.0\n" in text else ""  # a busy machine answers late
 
-    with _mounted(corral, home), holding(corral, socket):
+    with mounted(corral, home), holding(corral, socket):
         text = until(scraped, "the figures of all participants")
     return {
         family.name: {"type": family.type} | {label: "label" for sample in family.samples for label in sample.labels}

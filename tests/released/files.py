@@ -1,6 +1,7 @@
 """Makes and reads the files.tar.xz of a release: the files that it keeps beside the filesystem's own structures.
 
-These are the files of recipes, the record of a protected guest, and the undo file of a repair with its image.
+These are the files of recipes, the record of a protected guest, and the undo file of a repair with its image. From
+0.4.0 on, the record has a schedule, and the intents of a restore and of a move.
 """
 
 import hashlib
@@ -45,11 +46,16 @@ CHECK: Final = """
 GUEST: Final = """
 import sys
 from corral.guests import store
-from corral.guests.records import Definition, End, Guest, Restart, Runner, Wanted
+from corral.guests.records import *
 disks, backing = {"vda": "/srv/vms/web.qcow2"}, {"/srv/vms/base.raw": 10**18}
 definition = Definition(sys.argv[1], "web", "<domain/>", 1 << 30, disks, ("vms",), backing, "a local disk", True)
 runner, restart = Runner(2, "boot", 3, 4.5, 50.0, False, True, True, True), Restart(10**9, 1, 2, "its host has failed")
-guest = Guest(definition, 2, 7, Wanted.ON, (runner,), 3, (1,), End.LOST, "no answer", (restart,), 9)
+file = MovedFile("vms/web.qcow2", "new/web.qcow2", disks["vda"], "/srv/new/web.qcow2", 77, 4096, True, "vda", "b", "u")
+guest = Guest(
+    definition, 2, 7, Wanted.ON, (runner,), 3, (1,), End.LOST, "no answer", (restart,), 9, "pair", (1, 2), 1, 3, 5.5,
+    Schedule(3600, {"daily": 7}, ("backup:/srv",), 1 << 20), Restoring("id", ("vms",), True, True),
+    Moving("id", Stage.SWITCHING, (file,), True), ((4, "first"),), (Replica("backup:/srv", 4, "full", 60),), 6, 8,
+)
 sys.stdout.buffer.write(store.encode(guest))
 """
 

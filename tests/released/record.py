@@ -9,7 +9,7 @@ import tempfile
 from pathlib import Path
 from typing import Any, Final
 
-from tests.released import answers, files, stored
+from tests.released import answers, files, snapshots, stored
 from tests.released.surface import written
 from tests.released.version import ROOT, Release
 
@@ -19,8 +19,8 @@ sys.path.append(sys.argv[1])
 from tests.released.surface import surface
 print(json.dumps(surface(pathlib.Path(sys.argv[2]))))
 """
-# The form of these values depends on the moment of the question, so only their presence is recorded.
-VOLATILE: Final = frozenset({"cause", "fields", "latency", "latency_p99", "loss", "round_trip", "round_trips"})
+# The form of these values depends on the moment or on the machine, so only their presence is recorded.
+VOLATILE: Final = {"cause", "fields", "latency", "latency_p99", "loss", "remarks", "round_trip", "round_trips"}
 
 
 def steady(shape: Any) -> Any:
@@ -48,6 +48,7 @@ def record(release: Release, directory: Path) -> None:
     try:
         version.corral("up", "--dir", home)
         write("metrics.json", answers.metrics(version, home))
+        write("snapshots.json", steady(snapshots.use(version, version, home, directory)))
         write("mounted.json", steady(answers.of_a_mount(version, home)))
         files.make(release, version, home / "node1" / "corrald.sock", directory / "files")
         listed |= answers.of_the_settings(version, home)

@@ -19,11 +19,12 @@ from corral.real.process import machine_id
 
 import corral
 from corral.localcluster.layout import free_port
+from tests.released import snapshots
 from tests.released.version import Release, Version
 from tests.support.archives import extract
 
 ARCHIVE: Final = "cluster.tar.xz"
-KEPT: Final = re.compile(r"cluster\.toml|disk\.img|token|pki.*|node\d(/state(/\w+\.store)?)?")
+KEPT: Final = re.compile(r"cluster\.toml|disk\.img|token|(pki|replicas|streams).*|node\d(/state(/\w+\.store)?)?")
 NO_MACHINE: Final = "0" * 32
 
 LONG: Final = "name-" * 48
@@ -38,6 +39,13 @@ with corral.sync.connect() as cluster:
     space = cluster.lockspace("orders")
     with space.lock("invoice-42") as held:
         print(held.token)
+    cluster.set_status("plan", b"nightly", valid=None)
+"""
+NAME_THE_CLUSTER: Final = """
+import pathlib, sys, tomllib
+from corral.mount.images import set_cluster
+home = pathlib.Path(sys.argv[1])
+set_cluster(home / "disk.img", tomllib.loads((home / "cluster.toml").read_text())["cluster"]["uuid"])
 """
 
 
@@ -145,6 +153,7 @@ def make(directory: Path, version: Version) -> None:
     of = ("--dir", directory)
     version.corral("up", *of, "--size", "64M", "--mount")
     version.corral("down", *of)
+    version.python("-c", NAME_THE_CLUSTER, directory)  # `corral datastore add` does this to a LUN.
     # Node 3 waits for an operator when it has failed, so that there is time to look at it.
     text = (directory / "cluster.toml").read_text()
     head, _, tail = text.rpartition('devices = ["process"]')
@@ -156,6 +165,7 @@ def make(directory: Path, version: Version) -> None:
     mounts = [directory / f"node{node}" / "mnt" for node in (1, 2, 3)]
     fill(mounts)
     fill_images(mounts, version)
+    snapshots.make(directory, version)
     removed = os.open(mounts[0] / "removed", os.O_WRONLY | os.O_CREAT)
     os.write(removed, b"open when the power went")
     os.fsync(removed)

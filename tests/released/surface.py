@@ -33,6 +33,7 @@ MODULES: Final = (
     "corral.base.errors",
     "corral.api.cman",
     "corral.api.comm",
+    "corral.api.differences",
     "corral.api.dlm",
     "corral.api.event",
     "corral.api.fence",
@@ -110,7 +111,7 @@ MOUNT_OPTIONS: Final = (
     "strictatime nostrictatime diratime nodiratime lazytime nolazytime x-systemd.automount X-mount.mkdir comment=text "
     "acl user_xattr norecovery keepnames nokeepnames discard nodiscard dirsync autoremount noautoremount lost=error "
     "lost=kill grace=1 grace=3600 lockproto=lock_nolock sync idlecommit noidlecommit "
-    "context=system_u:object_r:virt_image_t:s0"
+    "context=system_u:object_r:virt_image_t:s0 directthreads nodirectthreads"
 )
 
 Described = dict[str, Any]

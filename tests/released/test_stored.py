@@ -5,8 +5,9 @@ release, and compared with the lists of all releases.
 """
 
 import os
+import tomllib
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -14,8 +15,8 @@ import pytest
 
 import corral
 from corral.gfs.disk import format as fmt
-from tests.released import answers, compare, files, stored
-from tests.released.version import BEFORE_0_2, FIRST, NEWEST, PRESENT, RELEASES, Release
+from tests.released import answers, compare, files, snapshots, stored
+from tests.released.version import BEFORE_0_2, BEFORE_0_4, FIRST, NEWEST, PRESENT, RELEASES, Release
 from tests.support.forms import sized
 from tests.support.gfs.wrecks import opened
 
@@ -56,10 +57,12 @@ def started(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFac
 
 
 @pytest.mark.parametrize("release", RELEASES, ids=str)
-def test_the_stored_filesystem_has_journals_that_are_not_replayed(release: Release, tmp_path: Path) -> None:
+def test_the_stored_filesystem_has_its_identity_and_journals_to_replay(release: Release, tmp_path: Path) -> None:
     stored.unpack(release, tmp_path)
-    findings = PRESENT.json("gfs", "fsck", tmp_path / "disk.img", accept=(1,))["findings"]
-    assert any("is not clean" in finding["message"] for finding in findings if finding["code"] == "journal")
+    report = PRESENT.json("gfs", "fsck", tmp_path / "disk.img", accept=(1,))
+    assert any("is not clean" in each["message"] for each in report["findings"] if each["code"] == "journal")
+    if release not in BEFORE_0_4:
+        assert report["cluster"] == tomllib.loads((tmp_path / "cluster.toml").read_text())["cluster"]["uuid"]
 
 
 @pytest.mark.slow
@@ -94,11 +97,13 @@ def test_a_repaired_filesystem_has_its_files_and_suits_its_release(release: Rele
     assert PRESENT.json("gfs", "fsck", image)["findings"] == []
 
 
-def test_a_token_is_larger_than_all_before_the_power_loss(started: Started) -> None:
+def test_tokens_and_permanent_statuses_outlast_the_power_loss(started: Started) -> None:
     before = int((started.home / "token").read_text())
     socket = started.home / "node2" / "corrald.sock"
     with corral.sync.connect(socket) as cluster, cluster.lockspace("orders").lock("invoice-42", timeout=30) as held:
         assert held.token > before
+        if started.release not in BEFORE_0_4:
+            assert {each.data for each in cluster.statuses("plan").values()} == {b"nightly"}
 
 
 def test_every_file_that_was_synced_is_there(started: Started) -> None:
@@ -140,6 +145,15 @@ def test_every_released_metric_is_there(newest: Started) -> None:
 @pytest.mark.fuse
 def test_the_commands_of_a_mount_have_the_released_fields(newest: Started) -> None:
     require_fields("mounted.json", answers.of_a_mount(PRESENT, newest.home))
+
+
+@pytest.mark.slow
+@pytest.mark.root
+@pytest.mark.fuse
+@pytest.mark.parametrize("release", [each for each in RELEASES if each not in BEFORE_0_4], ids=str)
+def test_snapshots_and_replicas_go_on(release: Release, newest: Started, tmp_path: Path) -> None:
+    with nullcontext(newest) if release == NEWEST else starting(release, tmp_path) as cluster:
+        require_fields("snapshots.json", snapshots.use(PRESENT, release.version(), cluster.home, tmp_path))
 
 
 def releases_with(file: str) -> list[Release]:
