@@ -25,6 +25,7 @@ from corral.base.errors import ClusterError
 from corral.base.version import VERSION
 from corral.fuse.ioctl import cloning
 from corral.ipc.answers import NODE_STATE
+from corral.real import syscalls
 from tests.released import stored
 from tests.released.mixed import DETECT, NODES, Cluster
 from tests.released.version import NEWEST, PRESENT, V0_2, V0_3, Version
@@ -145,7 +146,7 @@ def test_an_old_mount_clones_only_a_file_that_stays_as_it_is(
         os.pwrite(guest.fileno(), page, 0)
         return copy(*arguments)
 
-    name, copy = f"image-of-{writer}", os.copy_file_range
+    name, copy = f"image-of-{writer}", syscalls.copy_file_range
     source, target = cluster.mount(OLD) / name, cluster.mount(OLD) / f"{name}.clone"
     source.write_bytes(bytes(1 << 20))
     with (
@@ -156,7 +157,7 @@ def test_an_old_mount_clones_only_a_file_that_stays_as_it_is(
         assert cloning.clone(source, target) == 1 << 20
         target.unlink()
         os.pwrite(guest.fileno(), page, 0)
-        monkeypatch.setattr(os, "copy_file_range", copy_after_a_write)
+        monkeypatch.setattr(syscalls, "copy_file_range", copy_after_a_write)
         with pytest.raises(ClusterError, match="a program has changed it meanwhile"):
             cloning.clone(source, target)
     assert not target.exists()

@@ -53,7 +53,7 @@ from corral.ipc.condition import Installation
 from corral.node.node import Node, NodeExit, Paths
 from corral.node.restart import Restart
 from corral.node.supervision.incarnations import StateNotKept
-from corral.real import endnote, systemd
+from corral.real import endnote, syscalls, systemd
 from corral.real.disk.hostfiles import RealHostFiles
 from corral.real.disk.reservations import RealUnits
 from corral.real.installation import DEFAULT_SOCKET, PURE_PYTHON, local_node_of
@@ -304,10 +304,10 @@ async def _unmount_after_stop(world: RealWorld, socket: str, serving: Awaitable[
 def ask_to_end(process: ProcessId) -> None:
     """Sends SIGTERM, after which a mount unmounts."""
     with contextlib.suppress(OSError):
-        pidfd = os.pidfd_open(process.pid)
+        pidfd = syscalls.pidfd_open(process.pid)
         try:
             if start_time(process.pid) == process.start:
-                signal.pidfd_send_signal(pidfd, signal.SIGTERM)
+                syscalls.pidfd_send_signal(pidfd, signal.SIGTERM)
         finally:
             os.close(pidfd)
 

@@ -20,6 +20,7 @@ from corral.monitor import notices
 from corral.monitor.health import verdict_of
 from corral.monitor.notices import NAME, Notifier, Sent
 from corral.monitor.snapshot import Snapshot, take_snapshot
+from corral.real import syscalls
 
 PERIOD_S: Final = 10
 PROGRAM_S: Final = 60  # The program is killed after this time, and a failed notice is repeated after it.
@@ -35,7 +36,7 @@ log = logging.getLogger("corral.notify")
 
 def _in_memory() -> BinaryIO:
     """Returns a temporary file in memory, so that a notice can be sent while the local disk is full."""
-    return open(os.memfd_create("notice"), "w+b")
+    return open(syscalls.memfd_create("notice"), "w+b")
 
 
 @final

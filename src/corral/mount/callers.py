@@ -16,6 +16,8 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final
 
+from corral.real import syscalls
+
 VARIABLE: Final = "CORRAL_MOUNT_CALLERS"  # pids, separated by spaces
 CALLERS_MAX: Final = 16
 # These environment variables give the process of a mount the device's name for operators, and the connection of the
@@ -55,7 +57,7 @@ def end_with_callers() -> None:
     pids = [int(word) for word in os.environ.pop(VARIABLE, "").split() if word.isdecimal() and len(word) < 10]
     for pid in pids[-CALLERS_MAX:]:
         try:
-            poller.register(os.pidfd_open(pid), select.POLLIN)
+            poller.register(syscalls.pidfd_open(pid), select.POLLIN)
         except ProcessLookupError:
             signal.raise_signal(signal.SIGTERM)
         except OSError:

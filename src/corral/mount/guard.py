@@ -14,6 +14,7 @@ from corral.fuse.session import Session
 from corral.gfs.cache.restartstate import RestartState
 from corral.mount import succession
 from corral.mount.succession import HandedOver, MountPoint, Orders
+from corral.real import syscalls
 
 PAUSE_S: Final = 0.1  # This is the time before a guardian is started again. It doubles each time.
 PAUSE_MAX_S: Final = 30.0
@@ -29,7 +30,7 @@ class Guard:
         self._session: Final = session
         self._ledger: Final = os.dup(session.ledger.fd)  # The session closes its own descriptor.
         self._orders: Final = Orders(
-            mount, session.device.fd, self._ledger, -1, os.pidfd_open(os.getpid()), os.getpid()
+            mount, session.device.fd, self._ledger, -1, syscalls.pidfd_open(os.getpid()), os.getpid()
         )
         self._has_passed = False
         self._guardian, self._channel = succession.start("corral.mount.guardian", self._orders)

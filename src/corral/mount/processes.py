@@ -18,6 +18,7 @@ from typing import Final
 from corral.base.errors import ClusterError
 from corral.base.ids import NodeId
 from corral.base.world import ProcessId
+from corral.real import syscalls
 from corral.real.atomic import open_private, write_file
 from corral.real.proc.process import boot_id, start_time
 from corral.real.proc.procfs import has_died
@@ -137,13 +138,13 @@ def was_killed(process: ProcessId) -> bool:
 def send(process: ProcessId, number: signal.Signals) -> None:
     """Sends a signal through a pidfd, which is checked after it was opened, so a reused pid is never signalled."""
     try:
-        pidfd = os.pidfd_open(process.pid)
+        pidfd = syscalls.pidfd_open(process.pid)
     except OSError:
         return
     try:
         if is_alive(process):
             with contextlib.suppress(OSError):
-                signal.pidfd_send_signal(pidfd, number)
+                syscalls.pidfd_send_signal(pidfd, number)
     finally:
         os.close(pidfd)
 

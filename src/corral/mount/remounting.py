@@ -4,7 +4,6 @@ That process shows its options in the name of an empty file in memory. So a remo
 cluster and while the mount does not answer.
 """
 
-import os
 from collections.abc import Iterator, Sequence
 from typing import Final
 
@@ -13,6 +12,7 @@ from corral.base.hostmounts import split_options
 from corral.fuse.mounttable import SUBTYPE, mounted_at
 from corral.mount import servers
 from corral.mount.options import FLAGS, SWITCHES, WITH_VALUES, MountOptions, parse
+from corral.real import syscalls
 from corral.real.proc import procfs
 
 NAME: Final = "corral-options:"
@@ -21,7 +21,7 @@ FIXED: Final = frozenset(MountOptions._fields) - FLAGS - {"socket", "relatime"} 
 
 def show_options(options: MountOptions) -> None:
     """Shows the options of the mount that the calling process serves, for as long as it runs."""
-    os.memfd_create(f"{NAME}{options}")
+    syscalls.memfd_create(f"{NAME}{options}")
 
 
 def _shown_options(mountpoint: str) -> MountOptions | None:

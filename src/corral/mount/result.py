@@ -11,6 +11,7 @@ import os
 from typing import BinaryIO, Final, final
 
 from corral.base.world import ProcessId
+from corral.real import syscalls
 from corral.real.proc import procfs
 
 NAME: Final = "corral-result"
@@ -22,7 +23,7 @@ class MountResult:
     """The result of the mount that the calling process serves."""
 
     def __init__(self) -> None:
-        self._file = open(os.memfd_create(NAME), "wb", buffering=0)  # noqa: SIM115 (open as long as the process runs)
+        self._file = open(syscalls.memfd_create(NAME), "wb", buffering=0)  # noqa: SIM115 (it stays open)
 
     def begin(self) -> None:
         """Records that programs can write from now on, so a killed process may lose data."""

@@ -19,6 +19,7 @@ from corral.base.errors import ClusterError
 from corral.base.text import encodable, excerpt
 from corral.base.world import ProcessId
 from corral.fuse.mounttable import MountEntry
+from corral.real import syscalls
 from corral.real.proc import procfs
 from corral.real.proc.process import boot_id, start_time
 
@@ -175,7 +176,7 @@ class StateDamaged(ClusterError):
 
 def write_state(body: bytes) -> int:
     """Returns the descriptor of a new file in memory."""
-    fd = os.memfd_create("corral-restart")
+    fd = syscalls.memfd_create("corral-restart")
     with open(fd, "wb", closefd=False) as file:
         file.writelines([STATE_HEAD.pack(STATE_MAGIC, STATE_VERSION, zlib.crc32(body)), body])
     return fd

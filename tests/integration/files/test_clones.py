@@ -15,6 +15,7 @@ import corral
 from corral import sync
 from corral.fuse.ioctl import cloning, differences
 from corral.fuse.ioctl.framing import Ioctl
+from corral.real import syscalls
 from tests.integration.commands import command
 from tests.integration.fuse_support import needs_fuse
 from tests.support.real.directio import MIB, PAGE, opened, write_direct
@@ -145,7 +146,7 @@ def test_a_byte_that_the_kernel_has_copied_is_no_clone(mounted: Mounted, monkeyp
 
     one = mounted.mount(1)
     (one / "variables").write_bytes(CONTENT[:PAGE])
-    monkeypatch.setattr(os, "copy_file_range", copy_in_the_kernel)
+    monkeypatch.setattr(syscalls, "copy_file_range", copy_in_the_kernel)
     assert cloning.clone(one / "variables", one / "variables.clone") == PAGE
     assert (one / "variables.clone").read_bytes() == CONTENT[:PAGE]
 

@@ -14,7 +14,6 @@ from typing import Any
 
 import pytest
 
-from corral.base.errors import ClusterError
 from corral.base.time import MILLISECOND, SECOND
 from corral.base.world import World
 from corral.real import world as worlds
@@ -284,9 +283,3 @@ def test_the_threads_that_run_do_all_jobs_when_no_other_can_start(monkeypatch: p
             each.close()
 
     asyncio.run(asyncio.wait_for(main(), 10))
-
-
-def test_a_python_without_pidfd_is_refused_with_the_next_step(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delattr(os, "pidfd_open")
-    with pytest.raises(ClusterError, match="the Python of your distribution"):
-        run(lambda _world: asyncio.sleep(0), state_directory=str(tmp_path))

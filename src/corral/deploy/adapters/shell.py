@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import BinaryIO, Final, Protocol, final
 
 from corral.base.errors import ClusterError
+from corral.real import syscalls
 
 # Programs of the system alone: the user may have a Python of their own, which other users cannot run.
 BEGIN: Final = "export PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin\n"
@@ -70,7 +71,7 @@ def output_of(name: str, argv: Sequence[str], given: Path | None, seconds: float
 
 def _memory() -> BinaryIO:
     """Returns a file that is on no disk, because it may get a password."""
-    return open(os.memfd_create("corral"), "w+b")
+    return open(syscalls.memfd_create("corral"), "w+b")
 
 
 def _text(file: BinaryIO) -> str:

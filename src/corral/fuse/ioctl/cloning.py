@@ -22,6 +22,7 @@ from corral.base.capabilities import Capability
 from corral.base.errors import ClusterError
 from corral.fuse.ioctl.framing import CAUSES, Ioctl, unpack
 from corral.fuse.restart.ledger import CLONED, CLONING, PREPARING, UNPREPARED, Ledger
+from corral.real import syscalls
 
 SIZE: Final = 512
 COMMAND: Final = 2 << 30 | SIZE << 16 | ord("j") << 8 | 5  # _IOR('j', 5, char[512])
@@ -186,7 +187,7 @@ class Clone:
     def _copy_a_byte(self) -> int:
         """This also shows each mount whether the kernel sends such requests."""
         try:
-            return os.copy_file_range(self._reader, self._writer, 1, 0, 0)
+            return syscalls.copy_file_range(self._reader, self._writer, 1, 0, 0)
         except OSError as error:
             if error.errno == UNSHARED:
                 _require_sharing(self._writer)
@@ -236,7 +237,9 @@ def _clone_in_ranges(reader: int, writer: int) -> None:
     before, done = os.fstat(reader), 0
     if before.st_size >= CLONE_MIN:
         _require_sharing(writer)
-    while done < before.st_size and (count := os.copy_file_range(reader, writer, before.st_size - done, done, done)):
+    while done < before.st_size and (
+        count := syscalls.copy_file_range(reader, writer, before.st_size - done, done, done)
+    ):
         done += count
     after = os.fstat(reader)
     if (done, after.st_size, after.st_ctime_ns) != (before.st_size, before.st_size, before.st_ctime_ns):

@@ -8,13 +8,14 @@ from collections.abc import Iterable
 from typing import Final
 
 from corral.fuse import protocol as p
+from corral.real import syscalls
 
 _INTERRUPT: Final = struct.Struct("=IIQ24xQ")
 
 
 def write_backlog(requests: Iterable[bytes]) -> int:
     """Returns the descriptor of a new file."""
-    fd = os.memfd_create("corral-backlog")
+    fd = syscalls.memfd_create("corral-backlog")
     with open(fd, "wb", closefd=False) as file:
         file.writelines(requests)
     return fd

@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from typing import Final, final
 
 from corral.fuse.errors import LedgerError
+from corral.real import syscalls
 
 MAGIC: Final = int.from_bytes(b"corralLG", "little")
 VERSION: Final = 1
@@ -165,7 +166,7 @@ class Ledger:
     """
 
     def __init__(self, fd: int = -1) -> None:
-        self.fd = os.memfd_create("corral-ledger") if fd < 0 else fd
+        self.fd = syscalls.memfd_create("corral-ledger") if fd < 0 else fd
         if fd < 0:
             os.ftruncate(self.fd, SIZE)
             os.pwrite(self.fd, MAGIC.to_bytes(8, "little") + VERSION.to_bytes(8, "little"), 0)

@@ -12,6 +12,7 @@ import msgspec
 
 from corral.fuse.servername import connection_of
 from corral.ipc.restart import WaitingMount
+from corral.real import syscalls
 from corral.real.proc import procfs
 
 NAME: Final = "corral-waiting"
@@ -23,7 +24,7 @@ class ShownWait:
     """The file of the calling guardian."""
 
     def __init__(self) -> None:
-        self._file: Final = os.memfd_create(NAME)
+        self._file: Final = syscalls.memfd_create(NAME)
 
     def show(self, waiting: WaitingMount) -> None:
         os.pwrite(self._file, msgspec.json.encode(waiting).ljust(SIZE), 0)

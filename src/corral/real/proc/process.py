@@ -16,10 +16,10 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, final
 
-from corral.base.errors import ClusterError
 from corral.base.text import printable
 from corral.base.time import SECOND, Nanoseconds
 from corral.base.world import Completed, ProcessId, ProcessState, Registration
+from corral.real import syscalls
 from corral.real.disk import marks
 from corral.real.proc import participants, procfs, program
 from corral.real.proc.procfs import fields_of, shows_end
@@ -28,11 +28,6 @@ from corral.real.workers import Workers
 
 if TYPE_CHECKING:
     from corral.real.disk.opendisks import OpenDisks
-
-OLD_BUILD: Final = (
-    "this Python lacks os.pidfd_open, because it was built for older systems, as that of conda is; install corral with "
-    "the Python of your distribution"
-)
 
 LOCK_RETRY_SECONDS: Final = 0.02
 
@@ -62,10 +57,8 @@ def _open_pidfd(pid: int) -> int | None:
     """Opens a pidfd. Returns None when no process has this pid (or it is a thread of another process)."""
     if pid <= 0:
         return None
-    if not hasattr(os, "pidfd_open"):
-        raise ClusterError(OLD_BUILD)
     try:
-        return os.pidfd_open(pid)
+        return syscalls.pidfd_open(pid)
     except ProcessLookupError:
         return None
     except OSError as error:
@@ -152,7 +145,7 @@ class RealProcesses:
             return
         try:
             with contextlib.suppress(ProcessLookupError):
-                signal.pidfd_send_signal(pidfd, signal.SIGKILL)
+                syscalls.pidfd_send_signal(pidfd, signal.SIGKILL)
         finally:
             os.close(pidfd)
 

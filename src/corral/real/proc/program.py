@@ -14,6 +14,7 @@ import subprocess
 from typing import Final, final
 
 from corral.base.world import Completed
+from corral.real import syscalls
 
 OUTPUT_MAX: Final = 1 << 20  # bytes kept of each stream of a program
 DRAIN_SECONDS: Final = 0.5  # after the end of a program, its children may keep its pipes open for this long
@@ -71,7 +72,7 @@ class Run:
         self._kept = (bytearray(), bytearray())
         self._open = 2
         self._drained = loop.create_future()
-        self._pidfd = os.pidfd_open(program.pid)
+        self._pidfd = syscalls.pidfd_open(program.pid)
 
     async def completed(self, timeout: float) -> Completed:
         program = self._program
