@@ -23,6 +23,7 @@ from corral.cli.output import (
     print_payload,
     print_table,
     tell,
+    tell_if_pure,
 )
 from corral.cli.target import (
     acts_through_member_here,
@@ -215,6 +216,7 @@ def bench_command(socket: str, size: int, count: int, safe: bool, as_json: bool)
             f"one at a time {found['median_us']} µs; {found['messages_per_second']} messages/s, "
             f"{found['megabytes_per_second']} MB/s"
         )
+        tell_if_pure()
 
 
 # --- how items are shown ---------------------------------------------------------------------------------------------

@@ -15,6 +15,7 @@ import msgspec
 
 from corral.base.text import printable
 from corral.base.troubles import lines_of
+from corral.base.version import compiled
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -149,6 +150,12 @@ def tell(*lines: str) -> None:
     """Prints to standard error: the current step, the cause of a wait, or a warning."""
     for line in lines:
         click.echo(printable(line), err=True)
+
+
+def tell_if_pure() -> None:
+    """pip and uv hide the message of a build without a C compiler, so the commands that show a speed repeat it."""
+    if not compiled():
+        tell("note: this corral is pure Python, and slower than a compiled one (docs/install/packages.md)")
 
 
 def time_left(seconds: float) -> str:

@@ -98,3 +98,13 @@ def test_the_report_of_a_bug_is_escaped(capsys, monkeypatch):
         r"    ValueError: a\x1b]0;b\x01",
         r"    c\x9b\u202e\xff",
     ]
+
+
+@pytest.mark.parametrize("is_compiled", [False, True])
+def test_only_pure_python_gets_the_note_on_its_speed(
+    is_compiled: bool, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(output, "compiled", lambda: is_compiled)
+    output.tell_if_pure()
+    printed, told = capsys.readouterr()
+    assert (printed, "pure Python" in told) == ("", not is_compiled)
