@@ -129,13 +129,13 @@ class Mounted:
     # -- applications
 
     @contextlib.contextmanager
-    def work(self, seconds: float = 600.0, *, rest: float = 0) -> Iterator["Work"]:
+    def work(self, *, rest: float = 0) -> Iterator["Work"]:
         """On every node one application that appends to a shared log and one that adds to shared counters. Each
         waits for `rest` seconds after a change. Without a rest, a fault always hits requests in flight."""
         self._stories += 1
         work = Work(self, f"story{self._stories}")
         try:
-            work.begin(seconds, rest)
+            work.begin(rest)
             yield work
         except BaseException:
             self._keep(work, "failed")
@@ -169,7 +169,7 @@ class Work:
         self.name = name
         self.writers = Writers()
 
-    def begin(self, seconds: float, rest: float) -> None:
+    def begin(self, rest: float) -> None:
         """Returns when every application has done something."""
         directory = self._mounted.mount(1) / self.name
         directory.mkdir()
@@ -179,8 +179,8 @@ class Work:
         nodes = self._mounted.config.node_ids
         for node in nodes:
             reach = ["mounted", str(self._mounted.mount(node))]
-            self.writers.start(f"n{node}c", reach, "counters", self.name, f"n{node}c", str(seconds), str(rest))
-            self.writers.start(f"n{node}l", reach, "append", self.name, f"n{node}l", str(seconds), str(rest))
+            self.writers.start(f"n{node}c", reach, "counters", self.name, f"n{node}c", str(rest))
+            self.writers.start(f"n{node}l", reach, "append", self.name, f"n{node}l", str(rest))
         self.goes_on(*nodes)
 
     def goes_on(self, *nodes: int) -> None:

@@ -6,7 +6,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Collection, Sequence
-from typing import Any, Final, final
+from typing import IO, Any, Final, final
 
 from corral.base.world import ProcessId
 from corral.localcluster.demo.checks import Acknowledged, Failed
@@ -17,7 +17,7 @@ def start(reach: Sequence[str], job: str, *rest: str) -> "subprocess.Popen[bytes
     """Starts an application. `reach`: the arguments with which worker.py reaches the files of a node."""
     return subprocess.Popen(
         [sys.executable, "-m", "corral.localcluster.demo.worker", *reach, job, *rest],
-        stdin=subprocess.DEVNULL,
+        stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         start_new_session=True,
@@ -37,6 +37,11 @@ def result(process: "subprocess.Popen[bytes]", name: str, seconds: float) -> int
     if words[:1] == ["stopped"]:
         raise Failed(f"{name} stopped: {' '.join(words[1:-1])}")
     raise Failed(f"{name} ended with status {process.returncode}: {lines[-1]}")
+
+
+def _close(pipe: IO[bytes] | None) -> None:
+    if pipe is not None:
+        pipe.close()
 
 
 @final
@@ -65,7 +70,9 @@ class Writers:
                 self._take(key.data, key.fileobj)
 
     def finish(self, names: Collection[str], seconds: float) -> None:
-        """Reads acknowledgements until the writers in `names` have ended. Raises Failed after `seconds`."""
+        """Lets the writers in `names` end, and reads their last acknowledgements. Raises Failed after `seconds`."""
+        for name in names:
+            _close(self.processes[name].stdin)
         end = time.monotonic() + seconds
         while running := sorted(key.data for key in self._selector.get_map().values() if key.data in names):
             if time.monotonic() > end:
@@ -106,6 +113,6 @@ class Writers:
     def end(self) -> None:
         for process in self.processes.values():
             process.wait()
-            if process.stdout is not None:
-                process.stdout.close()
+            _close(process.stdin)
+            _close(process.stdout)
         self._selector.close()

@@ -1,15 +1,15 @@
 """Ordered messages in the demo: one program on each node sends messages to a group while a node is killed.
 
-    python -m corral.localcluster.demo.messages SOCKET NAME DIR SECONDS
+    python -m corral.localcluster.demo.messages SOCKET NAME DIR
 
 A program writes each message that it sent into DIR/NAME.sent once every node has it, and each message that it receives
-into DIR/NAME.received, both from the moment when all programs are in the group.
+into DIR/NAME.received, both from the moment when all programs are in the group. It sends until its standard input is
+closed.
 """
 
 import asyncio
 import subprocess
 import sys
-import time
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Final, TextIO, final
@@ -20,14 +20,15 @@ from corral.base.ids import NodeId
 from corral.client.groups.group import Group
 from corral.cluster import connect
 from corral.localcluster.demo.checks import Failed
+from corral.localcluster.demo.worker import is_wanted
 
 GROUP: Final = "demo"
 TALKERS: Final = 3
 PAUSE: Final = 0.002  # between two messages of one program
-QUIET_SECONDS: Final = 1.0  # at the end, for messages that are still in transit
+LAST: Final = b"end"  # Each program sends this message last, and stays until it has that of all others.
 
 
-async def talk(socket: str, name: str, directory: Path, seconds: float) -> None:
+async def talk(socket: str, name: str, directory: Path) -> None:
     with (directory / f"{name}.sent").open("w") as sent, (directory / f"{name}.received").open("w") as received:
         async with connect(socket, reconnect=False) as cluster:
             group = await cluster.group(GROUP)
@@ -35,14 +36,14 @@ async def talk(socket: str, name: str, directory: Path, seconds: float) -> None:
             reading = asyncio.create_task(_read(group, received, complete))
             await complete.wait()
             (directory / f"{name}.begun").touch()
-            await _send(group, name, sent, time.monotonic() + seconds)
-            await asyncio.sleep(QUIET_SECONDS)
-            reading.cancel()
+            await _send(group, name, sent)
+            await group.send(LAST)
+            await reading
 
 
-async def _send(group: Group, name: str, sent: TextIO, end: float) -> None:
+async def _send(group: Group, name: str, sent: TextIO) -> None:
     number = 0
-    while time.monotonic() < end:
+    while is_wanted():
         number += 1
         answer = await group.send(f"{name} {number}", safe=True)
         if answer.certain:
@@ -51,12 +52,17 @@ async def _send(group: Group, name: str, sent: TextIO, end: float) -> None:
 
 
 async def _read(group: Group, received: TextIO, complete: asyncio.Event) -> None:
+    members = ended = 0
     async for item in group:
         if isinstance(item, GroupChange):
-            if len(item.members) == TALKERS:
+            if (members := len(item.members)) == TALKERS:
                 complete.set()
+        elif item.data == LAST:
+            ended += 1
         elif complete.is_set():
             received.write(item.data.decode() + "\n")
+        if ended and ended >= members:
+            return
 
 
 @final
@@ -67,11 +73,11 @@ class Talkers:
         self._directory = directory
         self._processes: dict[NodeId, subprocess.Popen[bytes]] = {}
 
-    def start(self, node: NodeId, socket: str, seconds: float) -> None:
+    def start(self, node: NodeId, socket: str) -> None:
         self._directory.mkdir(exist_ok=True)
         self._processes[node] = subprocess.Popen(
-            [sys.executable, "-m", __name__, socket, f"n{node}", str(self._directory), str(seconds)],
-            stdin=subprocess.DEVNULL,
+            [sys.executable, "-m", __name__, socket, f"n{node}", str(self._directory)],
+            stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
             start_new_session=True,
@@ -83,8 +89,11 @@ class Talkers:
         return [f"the sender on node {node}" for node in self._processes if f"n{node}" not in begun]
 
     def check(self, survivors: Iterable[NodeId], seconds: float) -> str:
-        """Waits until the programs have ended. Raises Failed unless the survivors have the same messages in the same
+        """Ends the programs. Raises Failed unless the survivors have the same messages in the same
         order, including all messages that were confirmed to a sender, also to the one on the killed node."""
+        for process in self._processes.values():
+            assert process.stdin is not None
+            process.stdin.close()
         for node, process in self._processes.items():
             try:
                 process.wait(seconds)
@@ -112,9 +121,9 @@ def _difference(one: list[str], two: list[str]) -> str:
     return f"after {place} messages {one[place : place + 1]} and {two[place : place + 1]}"
 
 
-def main(socket: str, name: str, directory: str, seconds: str) -> int:
+def main(socket: str, name: str, directory: str) -> int:
     try:
-        asyncio.run(talk(socket, name, Path(directory), float(seconds)))
+        asyncio.run(talk(socket, name, Path(directory)))
     except NotMember:
         return 0  # its corrald was killed, as the demo intends
     except ClusterError:

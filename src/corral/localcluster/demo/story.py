@@ -55,6 +55,7 @@ KILL_AFTER: Final = 1 / 3  # of that time
 BEGIN_SECONDS: Final = 120.0  # Nine programs start at once, which takes long on one slow processor.
 JOB_SECONDS: Final = 120.0
 EXIT_SECONDS: Final = 10.0
+LOOK_SECONDS: Final = 0.5
 
 QUICK_OPTION: Final = "--quick"
 OVER_OPTION: Final = "--over="
@@ -186,15 +187,17 @@ class Demo:
         self._run(1, "begin", "work")
         for node in range(1, NODES + 1):
             reach = self._reach.arguments(node)
-            self._writers.start(f"n{node}c", reach, "counters", "work", f"n{node}c", str(self._work_seconds))
-            self._writers.start(f"n{node}l", reach, "append", "work", f"n{node}l", str(self._work_seconds))
-            self._talkers.start(node, str(self.layout.node(node).socket), self._work_seconds)
+            self._writers.start(f"n{node}c", reach, "counters", "work", f"n{node}c")
+            self._writers.start(f"n{node}l", reach, "append", "work", f"n{node}l")
+            self._talkers.start(node, str(self.layout.node(node).socket))
         self._wait_for_writers()
         self._writers.read_for(KILL_AFTER * self._work_seconds)
         self._kill_victim()
         survivors = [node for node in range(1, NODES + 1) if node != VICTIM]
         writers = [f"n{node}{job}" for node in survivors for job in "cl"]
-        self._writers.finish(writers, self._work_seconds + BEGIN_SECONDS)
+        self._writers.read_for((1 - KILL_AFTER) * self._work_seconds)
+        self._wait_for_recovery(writers)
+        self._writers.finish(writers, BEGIN_SECONDS)
         self._show_recovery()
         self._row("ordered messages", self._talkers.check(survivors, EXIT_SECONDS + BEGIN_SECONDS))
 
@@ -229,7 +232,24 @@ class Demo:
             raise Failed(f"processes {[process.pid for process in left]} of node {VICTIM} were not fenced")
         self._tell(f"      the fence agent killed its other processes: pid {', '.join(str(p.pid) for p in others)}")
 
-    def _show_recovery(self) -> None:
+    def _wait_for_recovery(self, writers: list[str]) -> None:
+        """Returns when all phases of the recovery are logged, and each of these writers has worked after them."""
+        acknowledged, deadline = self._writers.acknowledged, time.monotonic() + JOB_SECONDS
+        while True:
+            phases = self._phases()
+            recovered = max(at or self._killed_at for at in phases.values())
+            awaited = [f"the entry `{name}` in their logs" for name, at in phases.items() if at is None]
+            awaited += [f"a change of the writer {name}" for name in writers if acknowledged.at[name][-1] < recovered]
+            if not awaited:
+                return
+            if errors := [f"{name}: {acknowledged.stopped[name]}" for name in writers if name in acknowledged.stopped]:
+                raise Failed(f"a writer on a surviving node has stopped: {errors[0]}")
+            if time.monotonic() > deadline:
+                raise Failed(f"the survivors have not recovered; after {JOB_SECONDS:g} s there is not yet {awaited[0]}")
+            self._writers.read_for(LOOK_SECONDS)
+
+    def _phases(self) -> dict[str, int | None]:
+        """Returns the time at which the survivors have completed each phase of the recovery, as far as they have."""
         histories = [
             log.HISTORY.read(self._ask(node, "history", since=self._killed_at, codes=True))
             for node in range(1, NODES + 1)
@@ -246,22 +266,21 @@ class Demo:
         detected = logged(lambda event: isinstance(event, log.LinkLost) and event.node == VICTIM)
         agreed = logged(lambda event: isinstance(event, log.NewMembers) and event.quorate)
         fenced = logged(lambda event: isinstance(event, log.FencingDone) and event.node == VICTIM)
-        phases = [
-            ("failure detected", min(detected, default=None)),
-            ("new view", max(agreed, default=None)),
-            ("fenced", max(fenced, default=None)),
-            ("locks recovered", max(recovered(LOCKSPACE_PREFIX), default=None)),
-            ("journal replayed", max(recovered(FILESYSTEM_PREFIX), default=None)),
-        ]
-        for name, at in phases:
-            if at is None:
-                raise Failed(f"the logs of the survivors have no entry for: {name}")
+        return {
+            "failure detected": min(detected, default=None),
+            "new view": max(agreed, default=None),
+            "fenced": max(fenced, default=None),
+            "locks recovered": max(recovered(LOCKSPACE_PREFIX), default=None),
+            "journal replayed": max(recovered(FILESYSTEM_PREFIX), default=None),
+        }
+
+    def _show_recovery(self) -> None:
+        for name, at in self._phases().items():
+            assert at is not None
             self._row(name, f"{(at - self._killed_at) / 1e6:.0f} ms after the kill")
         acknowledged = self._writers.acknowledged
         survivors = [name for name in sorted(acknowledged.at) if not name.startswith(f"n{VICTIM}")]
         ended, pause = acknowledged.longest_pause(survivors, self._killed_at)
-        if not pause:
-            raise Failed("no survivor acknowledged anything after the kill")
         self._row("longest pause of a surviving writer", f"{pause / 1e6:.0f} ms")
         self._row("end of that pause", f"{(ended - self._killed_at) / 1e6:.0f} ms after the kill")
 

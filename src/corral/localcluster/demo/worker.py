@@ -8,11 +8,12 @@
     fetch DIR TARGET              copies a directory to a new one of this machine
     follow DIR COUNT              reads a tree while another process writes it
     compare SOURCE DIR            compares every name, byte, mode and time with a tree of this machine
-    counters DIR NAME SECONDS     adds to shared counters under flock
-    append DIR NAME SECONDS       appends records to one shared log
+    counters DIR NAME             adds to shared counters under flock
+    append DIR NAME               appends records to one shared log
     steady DIR NAME SOCKET        does both in turn, and adds to a counter under a lock of that corrald, until SIGTERM
 
-`counters` and `append` take the seconds of a rest after each change as a further argument.
+`counters` and `append` work until their standard input is closed. They take the seconds of a rest after each change as
+a further argument.
 
 Each acknowledged change is printed *after* the fsync that makes it durable. At its end a worker prints `done` with a
 count, or `stopped` with the reason.
@@ -20,6 +21,7 @@ count, or `stopped` with the reason.
 
 import asyncio
 import os
+import select
 import signal
 import struct
 import sys
@@ -45,6 +47,12 @@ def report(*words: object) -> None:
     print(*words, time.clock_gettime_ns(time.CLOCK_BOOTTIME), flush=True)  # noqa: T201  (the demo reads it)
 
 
+def is_wanted() -> bool:
+    """Returns False when the demo has closed the standard input. A time of its own could end a worker on a busy
+    machine before the others have begun."""
+    return not select.select([sys.stdin], [], [], 0)[0]
+
+
 async def begin(files: AnyFiles, directory: str) -> int:
     await files.mkdir(directory)
     for name in [f"counter{number}" for number in range(COUNTERS)] + ["log"]:
@@ -54,10 +62,9 @@ async def begin(files: AnyFiles, directory: str) -> int:
     return COUNTERS
 
 
-async def counters(files: AnyFiles, directory: str, name: str, seconds: float, rest_seconds: float = 0) -> int:
-    end = time.monotonic() + seconds
+async def counters(files: AnyFiles, directory: str, name: str, rest_seconds: float = 0) -> int:
     turn = first = sum(name.encode())
-    while time.monotonic() < end:
+    while is_wanted():
         number = turn % COUNTERS
         turn += 1
         await increment(files, directory, number, flock=True)
@@ -76,11 +83,10 @@ async def increment(files: AnyFiles, directory: str, number: int, *, flock: bool
         report("counter", number, value + 1)
 
 
-async def append(files: AnyFiles, directory: str, name: str, seconds: float, rest_seconds: float = 0) -> int:
-    end = time.monotonic() + seconds
+async def append(files: AnyFiles, directory: str, name: str, rest_seconds: float = 0) -> int:
     number = 0
     async with files.open(f"{directory}/log", os.O_WRONLY | os.O_APPEND) as log:
-        while time.monotonic() < end:
+        while is_wanted():
             number += 1
             await append_record(log, name, number)
             if rest_seconds:
