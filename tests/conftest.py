@@ -13,7 +13,7 @@ import corral
 from corral.testing import Lacking
 from tests.support import onwheel
 from tests.support.durations import Durations
-from tests.support.real import mountns, netns
+from tests.support.real import forked, mountns, netns
 
 # A shell has the programs that it starts in the background ignore SIGINT, and their children inherit that.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
@@ -24,6 +24,10 @@ settings.register_profile("corral", derandomize=True, deadline=None)
 settings.load_profile("corral")
 
 SKIPS = Path(__file__).parent / "ci-skips.txt"
+
+PROCESSES = tuple(f"tests/{name}/" for name in ("integration", "released", "linear", "conformance", "year", "oracle"))
+# The tests of installations, releases and restarts must show that each program starts from its files.
+REAL_STARTS = re.compile(r"tests/(installed/|released/|integration/install/|integration/\w+/test_\w*restart)")
 
 # One process runs a whole file of tests with real nodes, so the longest files begin first.
 LONGEST = [
@@ -49,6 +53,8 @@ LONGEST = [
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "plant: plants a bug that one test must catch; `make plants` runs it")
     config.addinivalue_line("markers", "wheel: `make test-wheel` runs it; this marker is set automatically")
+    config.addinivalue_line("markers", "processes: has real processes; this marker is set automatically")
+    config.addinivalue_line("markers", "real_starts: each daemon starts in a new Python instead of a fork")
     if config.option.durations is not None:
         config.pluginmanager.register(Durations())
 
@@ -56,6 +62,7 @@ def pytest_configure(config: pytest.Config) -> None:
 @pytest.fixture(scope="session", autouse=True)
 def own_mount_namespace() -> None:
     mountns.enter_own()
+    forked.enable()
 
 
 def pytest_collection() -> None:
@@ -66,6 +73,11 @@ def pytest_collection() -> None:
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in filter(onwheel.is_chosen, items):
         item.add_marker("wheel")
+    for item in items:
+        if item.nodeid.startswith(PROCESSES):
+            item.add_marker("processes")
+        if REAL_STARTS.match(item.nodeid):
+            item.add_marker("real_starts")
     places = {file: place for place, file in enumerate(LONGEST)}
     items.sort(key=lambda item: places.get(item.nodeid.partition("::")[0], len(places)))
 
@@ -85,6 +97,7 @@ def accepted_skips() -> list[re.Pattern[str]]:
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
+    forked.real_starts = bool(item.get_closest_marker("real_starts"))
     if item.get_closest_marker("root") and os.geteuid() != 0:
         pytest.skip("needs root")
     if item.get_closest_marker("fuse") and not os.path.exists("/dev/fuse"):

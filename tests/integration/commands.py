@@ -17,17 +17,13 @@ from corral.localcluster.cluster import LocalCluster
 from corral.localcluster.layout import Layout
 from corral.localcluster.mounts import Mounts
 from corral.mount import processes
-from tests.support.forms import LONG
 from tests.support.real import forked
 
 CORRAL = [sys.executable, "-m", "corral.cli.main"]
 
 
 def command(*arguments: str, check: bool = True) -> "subprocess.CompletedProcess[str]":
-    if LONG:
-        done = subprocess.run([*CORRAL, *arguments], capture_output=True, text=True, timeout=120, check=False)
-    else:
-        done = forked.run(*arguments, timeout=120)
+    done = forked.run(*arguments, timeout=120)
     if check:
         assert done.returncode == 0, done.stderr
     return done

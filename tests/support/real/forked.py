@@ -1,99 +1,291 @@
-"""Runs a `corral` command in a fork of a process that has imported all commands.
+"""Turns each start of `python -m corral.NAME` into a fork of a *template*, a process that has imported corral.
 
-The imports take most of the time of a short command. Tests that depend on the start of a command, on its signals or
-on its command line in /proc use a new Python instead.
+Imports take most of the time of a short command, and a large part of the time of a test with a cluster. The fork is
+still a child of the process that asks for it, with its own descriptors, session, limits, environment and command line.
+For that, each process has a template among its own children, which clones itself with CLONE_PARENT.
+
+A fork does not prove that a program imports what it needs, and it starts sooner than a new Python. So the tests with
+the marker `real_starts` fork only the commands of `run`, and LONG=1 forks nothing. A start is also real if its caller
+has something that a fork could not take from its request, such as another namespace or user.
 """
 
+import asyncio
 import atexit
-import functools
+import contextlib
+import ctypes
+import fcntl
 import gc
-import json
+import importlib
 import os
+import pickle
+import pkgutil
+import platform
+import re
+import resource
+import runpy
 import signal
 import socket
+import struct
 import subprocess
 import sys
-import tempfile
-import traceback
+import threading
+from pathlib import Path
+from typing import NamedTuple
 
-from corral.cli.main import COMMANDS, main
+CLONE = {"x86_64": 56, "aarch64": 220}.get(platform.machine())
+CLONE_PARENT = 0x8000
+PYTHON = sys.executable  # Tests put programs of their own in its place.
+PR_SET_MM, PR_SET_MM_MAP, PR_SET_MM_MAP_SIZE = 35, 14, 15
+REQUEST_BYTES, DESCRIPTORS_MAX = 1 << 20, 64
+LIMITS = sorted({number for name, number in vars(resource).items() if name.startswith("RLIMIT_")})
+OOM_SCORE = Path("/proc/self/oom_score_adj")
+PACKAGES = ("cli", "corrald", "deploy", "fuse", "gfs", "localcluster", "monitor", "mount", "node", "real")
+SELDOM_USED = re.compile(r"__main__|\.(demo|web|metrics|snapshot|memberships)\b")
 
-REQUEST_BYTES = 1 << 20
+_libc = ctypes.PyDLL(None, use_errno=True)  # Its calls keep the lock of the interpreter, as a fork must.
+_libc.sbrk.restype = ctypes.c_size_t
+_real_fork_exec, _real_create = subprocess._fork_exec, asyncio.create_subprocess_exec
+_thread = threading.local()
+real_starts = False  # True while a test with that marker runs
 
 
-@functools.cache
-def _server(*_inherited: object) -> socket.socket:
-    """Starts one server for each set of the things that a fork cannot take from its request."""
+class Request(NamedTuple):
+    words: list[str]
+    environment: dict[bytes, bytes]
+    directory: str
+    numbers: list[int]  # of the descriptors that come with the request
+    has_session: bool
+    umask: int
+    limits: list[tuple[int, int]]
+    oom_score: str
+    ignored: list[int]  # signals
+    forks_children: bool
+
+
+class Template:
+    """The template of this process. Without a socket, its first use starts it as a new Python."""
+
+    current: "Template | None" = None
+
+    def __init__(self, requests: socket.socket | None = None) -> None:
+        self._requests, self._lock = requests, threading.Lock()
+        self._surroundings = _surroundings(os.environb)
+        Template.current = self
+        subprocess._fork_exec, subprocess._USE_POSIX_SPAWN = _fork_exec, False
+
+    def can_fork(self, words: list[str], environment) -> bool:
+        is_wanted = not real_starts or getattr(_thread, "is_in_run", False)
+        # A demo checks that none of its descendants is left, and it is what a new user starts.
+        is_program = _module(words).startswith("corral.") and "demo" not in words
+        return is_wanted and is_program and _surroundings(environment) == self._surroundings
+
+    def fork(self, request: Request, descriptors: list[int]) -> int:
+        with self._lock:
+            self._requests = self._requests or _start_template()
+            socket.send_fds(self._requests, [pickle.dumps(tuple(request))], descriptors)
+            return int(self._requests.recv(16))
+
+
+def enable() -> None:
+    """Lets this process fork what it starts from now on in its present namespaces, if the kernel allows that."""
+    size = ctypes.c_uint()
+    if CLONE and os.environ.get("LONG") != "1" and _prctl(PR_SET_MM, PR_SET_MM_MAP_SIZE, ctypes.byref(size), 0) == 0:
+        Template()
+
+
+def run(*arguments: object, timeout: float) -> "subprocess.CompletedProcess[str]":
+    """Runs a `corral` command."""
+    command = [PYTHON, "-m", "corral.cli.main", *map(str, arguments)]
+    _thread.is_in_run = True
+    try:
+        return subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=timeout)
+    finally:
+        _thread.is_in_run = False
+
+
+# --- the process that asks --------------------------------------------------------------------------------------------
+
+
+def _module(words: list[str]) -> str:
+    """Returns the module that a command line runs with this Python, or ""."""
+    rest = words[2:] if words[1:2] == ["-P"] else words[1:]
+    return rest[1] if words[0] == PYTHON and len(rest) > 1 and rest[0] == "-m" else ""
+
+
+def _surroundings(environment) -> list[object]:
+    """Returns all that a child would inherit from this thread, and that a fork takes from its template instead."""
+    own = Path("/proc/thread-self")
+    status = r"^(?:Uid|Gid|Groups|NSpgid|NSsid|SigBlk|Cap\w+|NoNewPrivs|Seccomp|Cpus_allowed):.*"
+    return [
+        re.findall(status, (own / "status").read_text(), re.MULTILINE),
+        [os.readlink(own / "ns" / kind) for kind in sorted(os.listdir(own / "ns"))],
+        [(own / "cgroup").read_text(), os.stat("/")[1:3], os.nice(0), os.getpid()],
+        {name: value for name, value in environment.items() if name.startswith((b"PYTHON", b"LANG", b"LC_", b"LD_"))},
+    ]
+
+
+def _fork_exec(*arguments):
+    """Takes the place of the function with which `subprocess` makes a process. Returns the pid."""
+    argv, programs, closes, kept, directory, variables, *pipes = arguments[:14]
+    _, has_session, group, *identity, umask, preexec = arguments[14:22]
+    words = [*map(os.fsdecode, argv)]
+    environment = dict(os.environb if variables is None else (each.split(b"=", 1) for each in variables))
+    is_plain = closes and programs == (os.fsencode(words[0]),) and group < 0 and {*identity, preexec} == {None}
+    if not (is_plain and Template.current.can_fork(words, environment)):
+        return _real_fork_exec(*arguments)
+    standard = [number if given < 0 else given for number, given in enumerate((pipes[0], pipes[3], pipes[5]))]
+    kept = [each for each in kept if each != pipes[7]]  # The last pipe is for the error of an exec.
+    request = Request(
+        words, environment, os.path.abspath(directory or "."), [0, 1, 2, *kept], has_session,
+        umask if umask >= 0 else int(re.search(r"Umask:\s(\d+)", Path("/proc/self/status").read_text())[1], 8),
+        [*map(resource.getrlimit, LIMITS)], OOM_SCORE.read_text(),
+        [number for number in signal.valid_signals() if signal.getsignal(number) is signal.SIG_IGN],
+        not real_starts,
+    )  # fmt: skip
+    return Template.current.fork(request, [*standard, *kept])
+
+
+async def _create_subprocess_exec(*words, **options):
+    """uvloop does not use `subprocess`. This forks its children without pipes, such as the lock service."""
+    if subprocess.PIPE in options.values() or not Template.current.can_fork([*map(os.fsdecode, words)], os.environb):
+        return await _real_create(*words, **options)
+    child, loop = subprocess.Popen(words, **options), asyncio.get_running_loop()  # noqa: ASYNC220
+    status, pidfd = loop.create_future(), _libc.syscall(434, child.pid, 0)  # pidfd_open
+
+    def collect() -> None:
+        loop.remove_reader(pidfd)
+        os.close(pidfd)
+        status.set_result(subprocess.Popen.wait(child))
+
+    loop.add_reader(pidfd, collect)
+    child.wait = lambda: asyncio.shield(status)
+    return child
+
+
+def _start_template() -> socket.socket:
     ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
     with theirs:
-        server = subprocess.Popen([sys.executable, "-P", __file__], stdin=theirs, stdout=subprocess.DEVNULL, cwd="/")
-    atexit.register(server.wait)
-    atexit.register(server.kill)
+        template = subprocess.Popen([PYTHON, "-P", __file__], stdin=theirs, stdout=subprocess.DEVNULL, cwd="/")
+    atexit.register(template.wait)
+    atexit.register(template.kill)
     atexit.register(ours.close)
     return ours
 
 
-def run(*arguments: object, timeout: float) -> "subprocess.CompletedProcess[str]":
-    words = [*map(str, arguments)]
-    namespaces = (os.readlink(f"/proc/thread-self/ns/{kind}") for kind in ("mnt", "net"))
-    server = _server(*namespaces, os.geteuid(), os.environ.get("PYTHONPATH"))
-    request = json.dumps([words, dict(os.environ), os.getcwd()]).encode()
-    ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
-    with ours, tempfile.TemporaryFile("w+") as output, tempfile.TemporaryFile("w+") as errors:
-        with theirs:
-            socket.send_fds(server, [request], [theirs.fileno(), output.fileno(), errors.fileno()])
-        ours.settimeout(timeout)
-        pid = int(ours.recv(16))
-        try:
-            status = ours.recv(16)
-        except TimeoutError:
-            os.kill(pid, signal.SIGKILL)
-            raise subprocess.TimeoutExpired(words, timeout) from None
-        output.seek(0)
-        errors.seek(0)
-        assert status, f"the command {words} has died: {errors.read()}"
-        ours.recv(1)  # This waits for the end of the process, which releases its locks.
-        return subprocess.CompletedProcess(words, int(status), output.read(), errors.read())
+# --- the template and its forks ---------------------------------------------------------------------------------------
 
 
-def _answer(request: bytes, caller: int, output: int, errors: int) -> None:
-    words, environment, directory = json.loads(request)
-    os.set_inheritable(caller, False)
-    os.write(caller, b"%d" % os.getpid())
-    signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-    for number, descriptor in enumerate((os.open(os.devnull, os.O_RDONLY), output, errors)):
+def _prctl(*arguments) -> int:
+    return _libc.prctl(*(ctypes.c_ulong(each) if isinstance(each, int) else each for each in (*arguments, 0)))
+
+
+def _import_corral() -> None:
+    for package in (importlib.import_module(f"corral.{name}") for name in PACKAGES):
+        for found in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):
+            if not SELDOM_USED.search(found.name):
+                importlib.import_module(found.name)
+    gc.freeze()
+
+
+def _serve(requests: socket.socket) -> tuple[Request, list[int]]:
+    """Returns only in a fork. The template ends with the process that it serves."""
+    while (received := socket.recv_fds(requests, REQUEST_BYTES, DESCRIPTORS_MAX))[0]:
+        ctypes.pythonapi.PyOS_BeforeFork()
+        pid = _libc.syscall(CLONE, *map(ctypes.c_ulong, (CLONE_PARENT | signal.SIGCHLD, 0, 0, 0, 0)))
+        if pid == 0:
+            ctypes.pythonapi.PyOS_AfterFork_Child()
+            return Request(*pickle.loads(received[0])), received[1]
+        ctypes.pythonapi.PyOS_AfterFork_Parent()
+        assert pid > 0, os.strerror(ctypes.get_errno())
+        for descriptor in received[1]:
+            os.close(descriptor)
+    os._exit(0)
+
+
+def _become_program(requests: socket.socket) -> Request:
+    """Serves requests, and returns in each fork when that looks like a new process."""
+    while True:
+        request, descriptors = _serve(requests)
+        if request.has_session:
+            os.setsid()
+        ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
+        if not request.forks_children or os.fork():
+            break
+        for descriptor in (*descriptors, requests.detach(), ours.detach()):  # This is the template of the fork.
+            os.close(descriptor)
+        os.dup2(1, 2)
+        requests = theirs
+    moved = [*descriptors, requests.detach(), ours.detach()]
+    theirs.close()
+    free = max(*moved, *request.numbers) + 1
+    *descriptors, caller, template = (fcntl.fcntl(each, fcntl.F_DUPFD_CLOEXEC, free) for each in moved)
+    os.closerange(0, free)
+    for descriptor, number in zip(descriptors, request.numbers, strict=True):
         os.dup2(descriptor, number)
         os.close(descriptor)
-    os.environ.clear()
-    os.environ.update(environment)
-    os.chdir(directory)
-    sys.argv = ["corral", *words]
+    _inherit(request)
+    if request.forks_children:
+        Template(socket.socket(fileno=template))
+        asyncio.create_subprocess_exec = _create_subprocess_exec
+    else:
+        os.close(template)
+    os.write(caller, b"%d" % os.getpid())
+    os.close(caller)
+    return request
+
+
+def _inherit(request: Request) -> None:
+    os.environb.clear()
+    os.environb.update(request.environment)
+    os.chdir(request.directory)
+    os.umask(request.umask)
+    for kind, limits in zip(LIMITS, request.limits, strict=True):
+        resource.setrlimit(kind, limits)
+    if OOM_SCORE.read_text() != request.oom_score:
+        OOM_SCORE.write_text(request.oom_score)
+    for number in request.ignored:
+        signal.signal(number, signal.SIG_IGN)
+    sys.stdin = sys.__stdin__ = open(0, closefd=False)  # noqa: SIM115  # The former one knows what the file was.
+    sys.stdout.reconfigure(line_buffering=os.isatty(1))
+    _show_in_proc(map(os.fsencode, request.words), map(b"=".join, request.environment.items()))
+
+
+def _show_in_proc(words, variables) -> None:
+    """Sets the files `cmdline` and `environ` of this process. The kernel takes them only with all other addresses."""
+    places = []
+    for text in (b"".join(each + b"\0" for each in part) for part in (words, variables)):
+        ctypes.pythonapi.Py_IncRef(ctypes.py_object(buffer := ctypes.create_string_buffer(text)))  # It must stay.
+        places += [ctypes.addressof(buffer), ctypes.addressof(buffer) + len(text)]
+    fields = Path("/proc/self/stat").read_text().rpartition(")")[2].split()
+    code, code_end, stack, data, data_end, heap = (int(fields[number - 3]) for number in (26, 27, 28, 45, 46, 47))
+    addresses = struct.pack("=12QIi", code, code_end, data, data_end, heap, _libc.sbrk(0), stack, *places, 0, 0, -1)
+    assert _prctl(PR_SET_MM, PR_SET_MM_MAP, addresses, len(addresses)) == 0, os.strerror(ctypes.get_errno())
+
+
+def _run(words: list[str]) -> None:
+    """Runs the module, and ends as Python does, but without freeing each object of all modules."""
+    module = _module(words)
+    sys.orig_argv, sys.argv = words, words[words.index(module) :]
+    if words[1] != "-P":
+        sys.path.insert(0, os.getcwd())
+    if not hasattr(sys.modules.get(module), "__path__"):
+        sys.modules.pop(module, None)
     try:
-        main()
+        runpy.run_module(module, run_name="__main__", alter_sys=True)
+        status = 0
     except SystemExit as end:
-        atexit._run_exitfuncs()
+        if not isinstance(status := end.code or 0, int):
+            raise
+    threading._shutdown()
+    atexit._run_exitfuncs()
+    with contextlib.suppress(OSError, ValueError):
         sys.stdout.flush()
-        os.write(caller, b"%d" % (end.code or 0))
-
-
-def _serve() -> None:
-    for name in COMMANDS:
-        main.get_command(None, name)
-    gc.freeze()
-    signal.signal(signal.SIGCHLD, signal.SIG_IGN)
-    requests = socket.socket(fileno=0)
-    while (received := socket.recv_fds(requests, REQUEST_BYTES, 3))[0]:
-        request, descriptors = received[:2]
-        if os.fork() == 0:
-            try:
-                _answer(request, *descriptors)
-            except BaseException:
-                traceback.print_exc()
-            finally:
-                os._exit(0)
-        for descriptor in descriptors:
-            os.close(descriptor)
+        os._exit(status)
+    sys.exit(status)  # Python reports the output that it cannot write.
 
 
 if __name__ == "__main__":
-    _serve()
+    _import_corral()
+    first = socket.socket(fileno=os.dup(0))
+    os.dup2(1, 0)  # No further template may keep this socket open.
+    _run(_become_program(first).words)
