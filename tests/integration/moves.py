@@ -1,6 +1,6 @@
 """The disks of a protected guest move between datastores, on three real libvirt daemons and beside faults.
 
-    python -m tests.integration.moves DIRECTORY
+    python -m tests.integration.moves DIRECTORY [STEP...]
 
 The guest is that of snapshots.py. Its raw image is mostly a hole.
 """
@@ -18,8 +18,8 @@ from corral.guests.store import Store
 from corral.localcluster.demo.checks import Failed
 from corral.localcluster.demo.ha.hosts import until
 from tests.integration import snapshots
-from tests.integration.protected import NAME, SERVICE, health, host_of, refused
-from tests.integration.snapshots import play, start_and_read, write
+from tests.integration.protected import NAME, SERVICE, health, host_of, play, refused
+from tests.integration.snapshots import start_and_read, write
 from tests.support.guests.real import processes
 
 DATA, MORE = "/run/data", "/run/more"
@@ -169,7 +169,7 @@ def a_host_that_was_off_finds_the_records_after_a_drain(hosts):
 
 
 STEPS = (
-    an_aborted_move_leaves_the_guest_as_it_was, the_next_service_and_another_host_end_a_move,
+    prepare, an_aborted_move_leaves_the_guest_as_it_was, the_next_service_and_another_host_end_a_move,
     a_running_guest_moves_with_its_holes_and_a_copy_of_its_template,
     a_move_without_files_notices_one_that_has_moved_by_hand,
     a_stopped_guest_moves_with_the_snapshots_of_libvirt_and_replaces_no_file,
@@ -177,4 +177,4 @@ STEPS = (
 )  # fmt: skip
 
 if __name__ == "__main__":
-    play(sys.argv[1], prepare, *STEPS)
+    play(sys.argv[1], STEPS, sys.argv[2:])

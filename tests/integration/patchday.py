@@ -14,9 +14,9 @@ import sys
 import time
 from pathlib import Path
 
-from corral.localcluster.demo.ha.hosts import NODES, isolate_process, until
+from corral.localcluster.demo.ha.hosts import NODES, until
 from corral.localcluster.demo.ha.machine import PLACE
-from tests.integration.protected import PacedHosts, health
+from tests.integration.protected import health, play
 from tests.support.forms import sized
 from tests.support.guests.real import define, qemu_of
 
@@ -174,21 +174,5 @@ def a_host_dies_during_a_backup(hosts):
 STEPS = (prepare, each_host_is_patched, all_hosts_lose_network_and_lun, a_host_dies_during_a_backup)
 
 
-def main(directory, *chosen):
-    isolate_process()
-    hosts = PacedHosts(Path(directory), lambda _: None)
-    hosts.start()
-    try:
-        for step in (each for each in STEPS if each.__name__ in chosen or each is prepare or not chosen):
-            began = time.monotonic()
-            step(hosts)
-            print(f"{step.__name__}: {time.monotonic() - began:.0f} s", flush=True)
-    except Exception:
-        print(health(hosts))
-        raise
-    hosts.finish()
-    print("all steps have passed")
-
-
 if __name__ == "__main__":
-    main(*sys.argv[1:])
+    play(sys.argv[1], STEPS, sys.argv[2:])

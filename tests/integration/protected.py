@@ -21,7 +21,7 @@ from corral.localcluster.demo.checks import Failed
 from corral.localcluster.demo.ha.hosts import ISOLATION, NODES, WAIT_SECONDS, Hosts, isolate_process, until
 from corral.localcluster.demo.ha.machine import DEADLINE, PLACE, uri_of
 from tests.integration.browser import Browser
-from tests.support.forms import LONG, sized
+from tests.support.forms import sized
 from tests.support.guests.real import define, processes, qemu_of
 from tests.support.real import forked
 
@@ -45,8 +45,6 @@ class PacedHosts(Hosts):
         return super().overview()
 
     def corral(self, *words):
-        if LONG:
-            return super().corral(*words)
         done = forked.run("--dir", self.layout.root, *words, timeout=WAIT_SECONDS)
         if done.returncode:
             raise Failed(f"`corral {' '.join(words)}` has failed: {(done.stderr or done.stdout).strip()}")
@@ -75,6 +73,12 @@ def health(hosts):
         return hosts.corral("health")
     except Failed as error:
         return str(error)
+
+
+def prepare(hosts):
+    define(hosts, 1, NAME, "web")
+    hosts.virsh(1, "start", NAME)
+    hosts.corral("guest", "protect", NAME)
 
 
 def refusals(hosts):
@@ -342,31 +346,35 @@ def the_dashboard(hosts):
             page.picture(hosts.directory / "page.png")
         finally:
             web.terminate()
+    hosts.corral("snapshot", "delete", "--yes", NAME, "<i>kept")
 
 
 STEPS = (
-    refusals, virsh_is_respected, crashes, restarts_end_no_guest, a_stop_does_not_wait_for_the_datastore,
+    prepare, refusals, virsh_is_respected, crashes, restarts_end_no_guest, a_stop_does_not_wait_for_the_datastore,
     a_former_definition_is_stored_again, disks_change_while_the_service_does_not_look,
     a_move_and_a_crash_while_the_service_does_not_look, a_guest_that_cannot_return_fails_no_command,
     damage_and_a_full_datastore, a_power_failure_of_all_hosts, the_dashboard,
 )  # fmt: skip
 
 
-def main(directory, *chosen):
+def play(directory, steps, chosen=()):
+    """Starts the hosts and plays all steps, or else the chosen ones and the preparations."""
     isolate_process()
+    forked.enable()
     hosts = PacedHosts(Path(directory), lambda _: None)
     hosts.start()
-    define(hosts, 1, NAME, "web")
-    hosts.virsh(1, "start", NAME)
-    hosts.corral("guest", "protect", NAME)
-    for step in STEPS:
-        if step.__name__ in chosen or not chosen:
-            began = time.monotonic()
-            step(hosts)
-            print(f"{step.__name__}: {time.monotonic() - began:.0f} s", flush=True)
+    try:
+        for step in steps:
+            if step.__name__ in (*chosen, "prepare", "clear") or not chosen:
+                began = time.monotonic()
+                step(hosts)
+                print(f"{step.__name__}: {time.monotonic() - began:.0f} s", flush=True)
+    except Exception:
+        print(health(hosts))
+        raise
     hosts.finish()
     print("all steps have passed")
 
 
 if __name__ == "__main__":
-    main(*sys.argv[1:])
+    play(sys.argv[1], STEPS, sys.argv[2:])

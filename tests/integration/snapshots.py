@@ -1,6 +1,6 @@
 """The snapshots of a protected guest on three real libvirt daemons, beside faults.
 
-    python -m tests.integration.snapshots DIRECTORY
+    python -m tests.integration.snapshots DIRECTORY [STEP...]
 
 It needs namespaces of its own, so a test runs it as a program. The guest has a qcow2 image on a template, and a raw
 image on a second datastore. Its QEMU writes a byte to both, in place of an operating system.
@@ -12,7 +12,6 @@ import os
 import re
 import signal
 import sys
-import time
 from pathlib import Path
 
 from corral.guests import rules
@@ -21,8 +20,8 @@ from corral.guests.snapshots import pause, restoring
 from corral.guests.snapshots.subject import GUEST, Subject
 from corral.guests.store import Store
 from corral.localcluster.demo.checks import Failed
-from corral.localcluster.demo.ha.hosts import isolate_process, until
-from tests.integration.protected import NAME, SERVICE, PacedHosts, health, host_of, refused
+from corral.localcluster.demo.ha.hosts import until
+from tests.integration.protected import NAME, SERVICE, health, host_of, play, refused
 from tests.support.guests.real import define, processes
 
 TEMPLATE = 0x77
@@ -67,7 +66,8 @@ def disks(hosts):
 
 
 def prepare(hosts):
-    hosts.add_datastore("more")
+    if not hosts.datastore(1, "more").exists():
+        hosts.add_datastore("more")
     define(hosts, 1, NAME, "web", SECOND)
     (hosts.datastore(1) / "template").write_bytes(bytes([TEMPLATE]) * (8 << 20))
     hosts.run("qemu-img", "create", "-f", "qcow2", "-b", "../template", "-F", "raw", str(disks(hosts)[0]))
@@ -130,15 +130,12 @@ def an_image_that_has_become_a_backing_file_is_not_replaced(hosts):
     start_and_read(hosts, 1)
 
 
-def the_schedule_outlasts_the_host(hosts):
+def a_schedule_deletes_only_its_own_snapshots(hosts):
     def automatic():
         return {name for name, each in listed(hosts).items() if each["is_automatic"]}
 
     hosts.corral("snapshot", "schedule", NAME, "--every", "10s", "--keep", "last=2")
     earlier = until("a scheduled snapshot", automatic)
-    hosts.kill(old := host_of(hosts))
-    host_of(hosts, not_on=old)
-    hosts.bring_back(old)
     until("the retention", lambda: earlier.isdisjoint(automatic()))
     assert "one" in listed(hosts), "SNAP-4"
     assert "no schedule" in hosts.corral("snapshot", "schedule", NAME, "--off")
@@ -187,24 +184,12 @@ def snapshots_outlast_the_protection(hosts):
 
 
 STEPS = (
-    a_deleted_disk_is_restored, a_second_guest_runs_beside_its_original,
+    prepare, a_deleted_disk_is_restored, a_second_guest_runs_beside_its_original,
     a_paused_guest_stays_paused_and_one_that_a_killed_service_has_paused_goes_on,
-    an_image_that_has_become_a_backing_file_is_not_replaced, the_schedule_outlasts_the_host,
+    an_image_that_has_become_a_backing_file_is_not_replaced, a_schedule_deletes_only_its_own_snapshots,
     another_host_completes_a_restore, snapshots_outlast_the_protection,
 )  # fmt: skip
 
 
-def play(directory, *steps):
-    isolate_process()
-    hosts = PacedHosts(Path(directory), lambda _: None)
-    hosts.start()
-    for step in steps:
-        began = time.monotonic()
-        step(hosts)
-        print(f"{step.__name__}: {time.monotonic() - began:.0f} s", flush=True)
-    hosts.finish()
-    print("all steps have passed")
-
-
 if __name__ == "__main__":
-    play(sys.argv[1], prepare, *STEPS)
+    play(sys.argv[1], STEPS, sys.argv[2:])

@@ -68,21 +68,15 @@ def play(program, home):
         f"\n{log.name}:\n{log.read_text(errors='replace')[-3000:]}" for log in sorted(home.glob("host*.log"))
     )
     assert "all steps have passed" in done.stdout, done.stdout + done.stderr + logs
+    print(done.stdout)
 
 
 @pytest.mark.skipif(not DRIVER, reason="needs chromium-driver")
-def test_commands_and_faults(home):
-    play("tests.integration.protected", home)
+@pytest.mark.timeout(2400)
+def test_commands_faults_snapshots_and_moves(home):
+    play("tests.integration.guest_stories", home)
 
 
 @pytest.mark.skipif(not (shutil.which("swtpm_setup") and FIRMWARE.exists()), reason="needs swtpm-tools and ovmf")
 def test_a_patch_day(home):
     play("tests.integration.patchday", home)
-
-
-def test_snapshots(home):
-    play("tests.integration.snapshots", home)
-
-
-def test_moves(home):
-    play("tests.integration.moves", home)
