@@ -22,7 +22,7 @@ def protect(stage: Stage) -> None:
     rig = stage.rig
     if rig.attempt(1, "corral guest list | grep ^web").status == 0:
         return
-    assert "lost=kill,grace=50" in rig.run(1, "cat /etc/fstab")
+    assert f"lost=kill,grace={stage.setup.isolation * 5 // 6}" in rig.run(1, "cat /etc/fstab")
     rig.run_on_nodes("systemctl is-enabled corral-guests@lun1; sync --file-system /etc")
     rig.run(1, f'truncate -s 1M {mountpoint(1)}/web.raw; echo "{XML}" | virsh define /dev/stdin; virsh start web', 300)
     wait_for("the protection", lambda: rig.attempt(1, "corral guest protect web").status == 0, 400, pause=5)
@@ -46,7 +46,7 @@ def restarts_elsewhere(stage: Stage, old: int, began: float) -> None:
     stage.expect_words(min(stage.nodes - {old}), "explain web", "may still run on")
     wait_for("the guest on another host", lambda: running_on(stage, *stage.nodes - {old}), 300, pause=1)
     stage.notes.append(f"the guest runs elsewhere after {time.time() - began:.0f} s")
-    assert time.time() - began > 90
+    assert time.time() - began > 1.5 * stage.setup.isolation
 
 
 def power_lost(stage: Stage) -> None:

@@ -34,7 +34,9 @@ CHANGING: Final = Setup("changing", Shape(3, "queue", ("plain",)))
 PROXMOX: Final = Setup("proxmox", Shape(3, "queue", ("plain", "plain")), proxmox=True)
 GUESTS: Final = Setup("guests", Shape(3, "queue", ("plain",), memory_mib=1024), libvirt=True)
 # Continuous integration plays stories of these two, and of THREE, on a single small rig.
-PLATFORMS: Final = Setup("platforms", Shape(2, "queue", ("plain",), memory_mib=1024), proxmox=True, libvirt=True)
+PLATFORMS: Final = Setup(
+    "platforms", Shape(2, "queue", ("plain",), memory_mib=1024), proxmox=True, libvirt=True, isolation=36
+)
 # Only the service of 0.3.0 kills guests, and lacks their rules.
 RELEASED_GUESTS: Final = Setup("released-guests", PLATFORMS.shape, libvirt=True, release="2298fd2")
 BY_PIP: Final = Setup("by-pip", Shape(2, "single", ("plain",)), installed=False)

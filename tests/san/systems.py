@@ -9,6 +9,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from corral.guests.keeper import ISOLATION_S
 from tests.support import builds, proxmox
 from tests.support.san import shape as names
 from tests.support.san.array import Array
@@ -44,6 +45,7 @@ class Setup(NamedTuple):
     compiled: bool = False  # `corral init` compiles it first, as it does for an operator.
     proxmox: bool = False  # The nodes look like hosts of Proxmox VE, and run its corosync on two networks.
     libvirt: bool = False  # The nodes run libvirtd.
+    isolation: int = ISOLATION_S  # This is the option of their service for guests.
     spare_luns: int = 0  # The last so many LUNs are left to the scenarios.
     release: str = ""  # The nodes and `corral init` have the version of this commit.
 
@@ -116,6 +118,8 @@ class Corral:
             self._start_proxmox()
         if self.setup.libvirt:
             self.rig.run_on_nodes(LIBVIRT)
+        if self.setup.isolation != ISOLATION_S:
+            self._shorten_isolation()
         if self.setup.release:
             self.rig.install(source=(wheel := builds.released_wheel(self.setup.release)))
             shutil.unpack_archive(wheel, self.rig.directory / "release", "zip")
@@ -133,6 +137,17 @@ class Corral:
         for lun in self.setup.luns[1:]:
             self.add_datastore(lun)
         self._release = []
+
+    def _shorten_isolation(self) -> None:
+        """`corral init` keeps a line that /etc/fstab has already for the lasting name of the LUN."""
+        seconds, unit = self.setup.isolation, "/etc/systemd/system/corral-guests@.service.d"
+        device = f"/dev/disk/by-id/dm-uuid-mpath-3{names.wwn(1)}"
+        line = f"{device} {mountpoint(1)} corral _netdev,nofail,lost=kill,grace={seconds * 5 // 6}"
+        self.rig.run_on_nodes(f"""
+            echo {line} 0 0 >> /etc/fstab
+            mkdir -p {unit}
+            printf '%s\\n' '[Service]' 'Environment="OPTIONS=--isolation {seconds}"' > {unit}/isolation.conf
+        """)
 
     def _start_proxmox(self) -> None:
         hosts = {names.host_name(n): [names.address(n, CLUSTER), names.address(n, CONTROL)] for n in self.nodes}
@@ -152,11 +167,11 @@ class Corral:
 
         def find() -> str:
             nonlocal output
-            output = self.rig.attempt(node, f"COLUMNS=1000 corral {command}").output
+            output = self.rig.ask(node, command)
             return next((line.strip() for line in output.splitlines() if re.search(pattern, line)), "")
 
         try:
-            return wait_for("words", find, PATIENCE / 2, pause=5)
+            return wait_for("words", find, PATIENCE / 2, pause=2)
         except RigError:
             raise AssertionError(f"`corral {command}` on node {node} lacks {pattern!r}:\n{output}") from None
 

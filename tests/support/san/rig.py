@@ -160,7 +160,7 @@ class Rig:
         compiles no corral, unless it goes on with `env CORRAL_PURE=0`."""
         return ["nsenter", f"--net=/proc/{self._ask('state')['pid']}/ns/net", "env", "CORRAL_PURE=1"]
 
-    def attempt(self, guest: int, script: str, seconds: float = PATIENCE) -> Done:
+    def attempt(self, guest: int, script: str, seconds: float = PATIENCE, port: int = names.SHELL_PORT) -> Done:
         """Runs a script of bash as root. Raises RigError if the guest does not answer."""
         with socket.socket(fileno=self._ask("socket")["descriptors"][0]) as connection:
             try:
@@ -169,7 +169,7 @@ class Rig:
                 for option, value in ((socket.TCP_KEEPIDLE, 5), (socket.TCP_KEEPINTVL, 5), (socket.TCP_KEEPCNT, 120)):
                     connection.setsockopt(socket.IPPROTO_TCP, option, value)
                 connection.settimeout(seconds)
-                connection.connect((names.address(guest, CONTROL), names.SHELL_PORT))
+                connection.connect((names.address(guest, CONTROL), port))
                 connection.sendall(script.encode() + b"\0")
                 with connection.makefile(errors="replace") as answer:
                     return Done(int(answer.readline()), answer.read())
@@ -182,6 +182,16 @@ class Rig:
         if status != 0:
             raise RigError(f"`{script}` ended with status {status} in guest {guest}:\n{output}")
         return output
+
+    def ask(self, node: int, command: str) -> str:
+        """Returns the output of a `corral` command that only looks, or the reason for which there is none yet. It runs
+        in guest/asker.py, which this call starts if necessary."""
+        try:
+            return self.attempt(node, command, port=names.ASKER_PORT).output
+        except RigError as error:
+            program = f"{software.PREFIX}/bin/python /etc/rig/asker.py $CONTROL_ADDRESS {names.ASKER_PORT}"
+            self.attempt(node, f". /etc/rig/settings; systemd-run --collect --unit=rig-asker {program}")
+            return str(error)
 
     def run_on_nodes(self, script: str) -> list[str]:
         return on_each(self.shape.node_numbers, lambda node: self.run(node, script))

@@ -9,6 +9,7 @@ TARGET: Final = 0  # the number of the guest that is the array; the nodes count 
 # Each guest has one interface in each of these networks. No fault touches CONTROL.
 CLUSTER, PATH_A, PATH_B, CONTROL = NETWORKS = range(4)
 SHELL_PORT: Final = 23
+ASKER_PORT: Final = 24
 
 LUN_MIB: Final = 256
 LUN_MIB_MAX: Final = 4096
