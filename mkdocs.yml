@@ -167,10 +167,10 @@ nav:
           - Process groups: docs/internals/design/groups.md
           - Ports and services: docs/internals/design/ports.md
           - The restart of guests: docs/internals/design/guests.md
-          - Snapshots: docs/internals/snapshots.md
-          - Moves: docs/internals/moves.md
-          - Replicas: docs/internals/replicas.md
-          - Replicated recipes: docs/internals/design/replicas.md
+          - Snapshots: docs/internals/design/guests/snapshots.md
+          - Moves: docs/internals/design/guests/moves.md
+          - Replicas: docs/internals/design/guests/replicas.md
+          - Replicated recipes: docs/internals/design/recipes.md
           - The filesystem: docs/internals/design/gfs.md
           - Record locks: docs/internals/design/record-locks.md
           - The kernel's side of a mount: docs/internals/design/fuse.md

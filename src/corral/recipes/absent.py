@@ -1,4 +1,4 @@
-"""Asks the corralds for the members of a recipe that have lost their corrald (docs/internals/design/replicas.md)."""
+"""Asks the corralds for the members of a recipe that have lost their corrald (docs/internals/design/recipes.md)."""
 
 import asyncio
 from typing import Final

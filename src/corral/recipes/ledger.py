@@ -1,5 +1,5 @@
 """The state that the members of a replicated recipe share, and the messages that change it
-(docs/internals/design/replicas.md).
+(docs/internals/design/recipes.md).
 
 This is pure code: members that apply the same messages in the same order have the same ledger.
 

@@ -1,4 +1,4 @@
-"""The log in which a recipe with `path=` keeps its content (docs/internals/design/replicas.md,
+"""The log in which a recipe with `path=` keeps its content (docs/internals/design/recipes.md,
 docs/internals/format/replicas.md).
 
 This code blocks, and one thread runs it. The log has a header, a record with the whole content, and one record for each

@@ -1,5 +1,5 @@
 """One process's copy of a replicated recipe: its membership in the group, and its calls
-(docs/internals/design/replicas.md).
+(docs/internals/design/recipes.md).
 
 A task joins the group, applies its messages to the ledger, and joins again when the membership or the quorum is lost.
 Each membership begins with a blank ledger, which the state of the group replaces. The process keeps its last live

@@ -1,4 +1,4 @@
-"""The calls of one process to a recipe with `path=` (docs/internals/design/replicas.md).
+"""The calls of one process to a recipe with `path=` (docs/internals/design/recipes.md).
 
 A thread makes each call from the lock to the unlock, so a program that blocks its event loop delays no other process.
 The log is the only truth. A group only wakes the processes that wait, and they also look at the log each second.

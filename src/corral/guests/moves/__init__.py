@@ -1,4 +1,4 @@
-"""Moves the files of protected guests to another datastore (docs/internals/moves.md).
+"""Moves the files of protected guests to another datastore (docs/internals/design/guests/moves.md).
 
 MOVE-1 to MOVE-4 are invariants (docs/internals/invariants.md). These are the modules:
 

@@ -1,4 +1,4 @@
-"""Copies of snapshots on another machine, to which only the changes travel (docs/internals/replicas.md).
+"""Copies of snapshots on another machine, to which only the changes travel (docs/internals/design/guests/replicas.md).
 
     target   a directory that receives snapshots, on this machine or behind ssh
     point    the copy of one snapshot in a target

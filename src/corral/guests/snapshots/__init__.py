@@ -1,4 +1,4 @@
-"""Snapshots of protected guests and of directories, made of clones (docs/internals/snapshots.md).
+"""Snapshots of protected guests and of directories, made of clones (docs/internals/design/guests/snapshots.md).
 
 A *subject* is the guest or the directory of which snapshots are made. SNAP-1 to SNAP-5 are invariants
 (docs/internals/invariants.md). These are the modules:

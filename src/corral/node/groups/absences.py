@@ -1,4 +1,4 @@
-"""Remembers the members of replicated recipes that have lost their corrald (docs/internals/design/replicas.md).
+"""Remembers the members of replicated recipes that have lost their corrald (docs/internals/design/recipes.md).
 
 Such a program still has its copy of the content, and joins again. Each corrald notes the members on all nodes, and
 stores them for its own restart. While it knows an absent one, it is a member of the group `corral:absent` and answers
