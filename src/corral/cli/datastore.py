@@ -7,7 +7,6 @@ from functools import partial
 
 import click
 
-from corral.api.lockproto import gives_of
 from corral.base.errors import ConfigurationError
 from corral.base.text import quoted
 from corral.cli.commands import Commands
@@ -20,7 +19,6 @@ from corral.cli.output import confirm_unless, json_option, print_result, tell
 from corral.cli.target import acts_through_member_here
 from corral.config.datastores import NAME, NAMES, DatastoreConfig, is_plain_path
 from corral.deploy.commands.datastores import Datastores
-from corral.mount.options import parse
 
 
 @click.group(cls=Commands)
@@ -59,8 +57,6 @@ def add(
     for argument, path in (("DEVICE", "" if reached.local else device or "none"), ("--mount", mount)):
         if path and not is_plain_path(path):
             raise ConfigurationError(f"{argument} is an absolute path without spaces or quotes, not {quoted(path)}")
-    if not gives_of(parse([options]).lockproto).shared:
-        raise ConfigurationError(f"-o {options}: all hosts mount a datastore, and this lock manager allows one mount")
     device = os.path.realpath(device) if reached.local else device
     wanted = DatastoreConfig(name, device, mount, options, not no_guests and reached.local is None)
     overwrite = "" if yes else shlex.join(["corral", *sys.argv[1:], "--yes"])

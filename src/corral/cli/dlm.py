@@ -30,6 +30,7 @@ from corral.base.words import yes
 from corral.cli import nodenames
 from corral.cli.commands import Commands
 from corral.cli.completion import complete_node
+from corral.cli.options import Size
 from corral.cli.output import json_option, print_json, print_lines, print_table, tell
 from corral.cli.target import (
     acts_on_own_node,
@@ -107,6 +108,7 @@ def _replayed(file: Path) -> Iterator[tuple[list[Mismatch], Parting | None]]:
 
 size_option = click.option(
     "--value-size",
+    type=Size(click.INT, plausible=0),
     default=VALUE_SIZE,
     show_default=True,
     help="Bytes of a value block, the same as when the lockspace was opened.",

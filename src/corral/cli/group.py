@@ -13,6 +13,7 @@ import click
 from corral.api.group import MESSAGE_MAX, NAME_MAX, GroupChange, GroupMember, GroupMessage
 from corral.base.errors import OutOfRange
 from corral.cli.commands import Commands
+from corral.cli.options import Size
 from corral.cli.output import (
     follow,
     json_lines_option,
@@ -178,7 +179,13 @@ def members_command(socket: str, name: str | None, as_json: bool) -> None:
 
 
 @group.command("bench")
-@click.option("--size", default=100, show_default=True, type=click.IntRange(0, MESSAGE_MAX), help="Bytes in a message.")
+@click.option(
+    "--size",
+    default=100,
+    show_default=True,
+    type=Size(click.IntRange(0, MESSAGE_MAX), plausible=0),
+    help="Bytes in a message.",
+)
 @click.option("--count", default=20_000, show_default=True, type=click.IntRange(1), help="Number of messages.")
 @safe_option
 @json_option

@@ -13,7 +13,7 @@ from corral.cli import nodenames
 from corral.cli.commands import Commands
 from corral.cli.completion import complete_node
 from corral.cli.operations import run_operation
-from corral.cli.options import Size, Time, yes_option
+from corral.cli.options import Rate, Size, Time, yes_option
 from corral.cli.output import confirm_unless, json_option, print_json, print_table, tell
 from corral.cli.target import acts_on_own_node, acts_through_member_here, asks_member
 from corral.guests.keeper import ISOLATION_S, WATCHDOG
@@ -38,7 +38,7 @@ destination_option = click.option(
     callback=lambda _context, _option, to: os.path.abspath(to) if to and "/" in to else to,
     help="The destination: the name of a datastore, or the path of a directory on one.",
 )
-bandwidth_option = click.option("--bandwidth", type=Size(), help="Copy at most so much a second, such as 100M.")
+bandwidth_option = click.option("--bandwidth", type=Rate(), help="Copy at most so many bytes a second, such as 100M.")
 
 
 @click.group(cls=Commands)
@@ -202,7 +202,9 @@ def snapshot(socket: str, name: str, *, merge: bool, as_json: bool) -> None:
 @guest.command()
 @click.argument("datastore")
 @click.option("--watchdog", default="", metavar="DEVICE", help=f"The watchdog of this service; default: {WATCHDOG}.")
-@click.option("--memory", type=Size(), help="The memory for guests; default: that of the host less 1 GiB.")
+@click.option(
+    "--memory", type=Size(plausible=128 << 20), help="The memory for guests; default: that of the host less 1 GiB."
+)
 @click.option("--uri", default="", help="The URI of this libvirt for other hosts; default: qemu+ssh://ADDRESS/system.")
 @click.option(
     "--isolation",
@@ -225,7 +227,12 @@ def snapshot(socket: str, name: str, *, merge: bool, as_json: bool) -> None:
     metavar="HOST",
     help="Receive migrations at this address; default: that of the node.",
 )
-@click.option("--migration-bandwidth", "bandwidth", type=Size(), help="Send at most so much a second in a migration.")
+@click.option(
+    "--migration-bandwidth",
+    "bandwidth",
+    type=Rate(),
+    help="Send at most so many bytes a second in a migration, such as 500M.",
+)
 @click.option(
     "--migration-unencrypted",
     "is_direct",
@@ -244,6 +251,8 @@ def serve(socket: str, datastore: str, memory: int | None, bandwidth: int | None
 
     if address and not is_host(address):
         raise ConfigurationError("--migration-address needs a name, an IPv4 address, or an IPv6 address in []")
+    if bandwidth and bandwidth < 1 << 20:
+        tell("warning: --migration-bandwidth is raised to 1 MiB/s, at which a busy guest never finishes its migration")
     start_logging("corral-guests")
     if problem := stay_in_memory():  # The keeper must not wait for a root disk on the SAN.
         tell(problem)

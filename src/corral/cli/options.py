@@ -1,12 +1,14 @@
 """The types of options that many commands have."""
 
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, ClassVar
 
 import click
 
-from corral.base.units import read_seconds, read_size
+from corral.base import units
+from corral.cli.output import tell
 
 if TYPE_CHECKING:
     ParamType = click.ParamType[Any]
@@ -22,32 +24,105 @@ def with_options(command: Command, *options: Callable[[Command], Command]) -> Co
     return command
 
 
-class Size(ParamType):
-    """Bytes with an optional unit: 512M, 1.5 GiB."""
+class Amount(ParamType):
+    """A number with an optional unit. Every option for a time, a size or a rate has a subclass as its type.
 
-    name = "size"
+    It warns of an ambiguous unit, and of a bare number below `plausible`, and keeps the released meaning of both.
+    `number` is the type that checks the result."""
 
-    def convert(self, value: object, param: click.Parameter | None, context: click.Context | None) -> int:
-        if (size := read_size(str(value))) is None:
-            self.fail(f"{value!r} is not a size such as 512M or 1G", param, context)
-        return size
+    bare_unit: ClassVar[str]
+    examples: ClassVar[str]
+    ambiguous_as: ClassVar[str] = ""
 
-
-class Time(ParamType):
-    """Seconds with an optional unit: 90, 1.5s, 15m. `number` is the type that checks them."""
-
-    name = "time"
-
-    def __init__(self, number: ParamType = click.FLOAT) -> None:
+    def __init__(self, number: ParamType | None = None, *, plausible: int = 0) -> None:
         self._number = number
+        self._plausible = plausible
+
+    def read(self, text: str) -> float | None:
+        raise NotImplementedError
+
+    def ambiguity(self, text: str) -> str:
+        return ""
 
     def convert(self, value: object, param: click.Parameter | None, context: click.Context | None) -> Any:
-        if (seconds := read_seconds(str(value))) is not None:
-            return self._number.convert(repr(seconds).removesuffix(".0"), param, context)
-        try:
-            return self._number.convert(value, param, context)
-        except click.BadParameter:
-            self.fail(f"{value!r} is not a time such as 90, 90s, 15m or 1h", param, context)
+        text = str(value)
+        if (amount := self.read(text)) is None:
+            if self._number is not None:
+                with suppress(click.BadParameter):
+                    return self._number.convert(value, param, context)  # such as 1e3
+            self.fail(f"{value!r} is not a {self.name} such as {self.examples}", param, context)
+        is_typed = isinstance(value, str) and context is not None and not context.resilient_parsing
+        if is_typed and param is not None and (doubt := self._doubt(text, amount)):
+            tell(f"warning: {param.opts[0]} {doubt}")
+        return amount if self._number is None else self._number.convert(repr(amount).removesuffix(".0"), param, context)
+
+    def _doubt(self, text: str, amount: float) -> str:
+        if ambiguity := self.ambiguity(text):
+            return f"{ambiguity}. It is read as {self.ambiguous_as}"
+        if units.is_bare(text) and 0 < amount < self._plausible:
+            return f"{text} has no unit, so it is read as {self.bare_unit}; for more, add a unit as in {self.examples}"
+        return ""
+
+
+class Size(Amount):
+    name = "size"
+    bare_unit = "bytes"
+    examples = "512M or 1G"
+
+    def __init__(self, number: ParamType | None = None, *, plausible: int = 1 << 20) -> None:
+        super().__init__(number, plausible=plausible)
+
+    def read(self, text: str) -> int | None:
+        return units.read_size(text)
+
+
+class Rate(Size):
+    name = "rate"
+    bare_unit = "bytes a second"
+    examples = "100MiB or 800Mbit"
+    ambiguous_as = "bytes"
+
+    def read(self, text: str) -> int | None:
+        return units.read_rate(text)
+
+    def ambiguity(self, text: str) -> str:
+        return units.ambiguity_of_rate(text)
+
+
+class Time(Amount):
+    name = "time"
+    bare_unit = "seconds"
+    examples = "90s, 15m or 1h"
+    ambiguous_as = "minutes"
+
+    def __init__(self, number: ParamType = click.FLOAT, *, plausible: int = 0) -> None:
+        super().__init__(number, plausible=plausible)
+
+    def read(self, text: str) -> float | None:
+        return units.read_seconds(text)
+
+    def ambiguity(self, text: str) -> str:
+        return units.ambiguity_of_time(text)
+
+
+class Period(Time):
+    """The time between repetitions, which may be a word."""
+
+    examples = "15m, 1h, 30d or weekly"
+
+    def read(self, text: str) -> float | None:
+        return super().read(units.PERIODS.get(text.lower(), text))
+
+
+class Stored(click.Option):
+    """An option whose amount becomes a setting. It refuses an ambiguous unit, because a misread setting goes on acting
+    long after a warning was overlooked."""
+
+    def type_cast_value(self, ctx: click.Context, value: Any) -> Any:
+        assert isinstance(self.type, Amount)
+        if isinstance(value, str) and (ambiguity := self.type.ambiguity(value)):
+            raise click.BadParameter(ambiguity, ctx, self)
+        return super().type_cast_value(ctx, value)
 
 
 dry_run_option = click.option("--dry-run", is_flag=True, help="Have every member check the change, and do not make it.")

@@ -11,7 +11,8 @@ from typing import Any, Final, get_type_hints
 from corral.base.errors import ClusterError, ConfigurationError
 from corral.base.limits import TOML_DEPTH_MAX
 from corral.base.text import quoted
-from corral.base.units import read_boolean, read_seconds
+from corral.base.units import ambiguity_of_time, read_boolean, read_seconds
+from corral.config.datastores import DatastoreConfig
 from corral.config.fence import Device, FenceConfig, NodeFencing
 from corral.config.names import NodeNames, find
 from corral.config.schema import STAMP, ClusterConfig, ClusterTable, CmanTable, NodeConfig, of_table
@@ -165,9 +166,11 @@ def _typed(key: str, text: str) -> float | bool | None:
     """Returns the value of a time such as 5s, or of a boolean such as yes, if the key takes one."""
     if key.startswith(("cman.settings.", "comm.settings.", "lockproto.")):
         return None
-    tables = (ClusterTable, NodeConfig, CmanTable, FenceConfig, Device, NodeFencing)
+    tables = (ClusterTable, NodeConfig, CmanTable, FenceConfig, Device, NodeFencing, DatastoreConfig)
     kinds = [get_type_hints(table).get(key.rpartition(".")[2]) for table in tables]
     if float in kinds or float | None in kinds:
+        if ambiguity := ambiguity_of_time(text):
+            raise ConfigurationError(f"{key}: {ambiguity}")
         return read_seconds(text)
     return read_boolean(text) if bool in kinds or bool | None in kinds else None
 

@@ -4,7 +4,7 @@ name."""
 from collections.abc import Iterable
 from typing import final
 
-from corral.base.errors import ClusterError
+from corral.base.errors import ClusterError, ConfigurationError
 from corral.base.ids import NodeId
 from corral.base.text import quoted
 
@@ -29,6 +29,20 @@ class NodeNames:
         node 3."""
         name = self._names.get(int(member.partition(".")[0]))
         return member if name is None else f"{member} ({name})"
+
+
+def is_name(name: str) -> bool:
+    return name.isascii() and name.replace("-", "").replace("_", "").replace(".", "").isalnum()
+
+
+def check_new_name(name: str) -> None:
+    """Raises ConfigurationError. A name becomes that of an archive and an argument of commands, in which a number means
+    the node with that id. The file of a cluster may have any printable name, because earlier versions accepted it."""
+    if not is_name(name) or name.isdecimal() or name.startswith("-"):
+        raise ConfigurationError(
+            f"a node cannot be named {quoted(name)}: a name has letters, digits, -, _ and ., does not begin with -, "
+            "and is no number"
+        )
 
 
 def find(text: str, nodes: Iterable[tuple[NodeId, str]]) -> NodeId:

@@ -13,14 +13,14 @@ from typing import Final, TypeVar
 
 from corral.asking import silence
 from corral.base.capabilities import Capability
-from corral.base.errors import ClusterError, NoAnswer, NotMember, OutcomeUnknown
+from corral.base.errors import ClusterError, ConfigurationError, NoAnswer, NotMember, OutcomeUnknown
 from corral.base.limits import NOTICE_MAX, REASON_MAX
 from corral.base.text import encodable
 from corral.base.time import MILLISECOND, from_seconds, to_seconds
 from corral.base.troubles import Troubles
 from corral.base.world import World
 from corral.client.corrald import CorraldClient
-from corral.config.names import NodeNames
+from corral.config.names import NodeNames, check_new_name
 from corral.config.schema import ClusterConfig, parse
 from corral.config.tables import unstamped
 from corral.config.text import checked, dumps, stamped
@@ -36,6 +36,7 @@ from corral.ipc.changes import (
     Outcome,
     pack,
 )
+from corral.mount.options import check_for_datastore
 from corral.real.proc.users import user_name
 from corral.real.world import RealWorld
 
@@ -65,6 +66,24 @@ class ChangeRefused(Troubles):
             super().__init__([f"the change is refused: {lines[0]}"])
         else:
             super().__init__(["the change is refused:", *(f"  {line}" for line in lines)])
+
+
+def check_proposal(old: ClusterConfig | None, new: ClusterConfig) -> None:
+    """Has the checks that every way to a configuration needs beyond the schema. `old` is None for a new cluster. Raises
+    ConfigurationError.
+
+    It examines only what `new` changes, and never runs when a file is loaded. So a value that another version has
+    stored stops no node, and prevents no other change."""
+    names = {(node.id, node.name) for node in old.nodes} if old else set()
+    for node in new.nodes:
+        if node.name not in ("", str(node.id)) and (node.id, node.name) not in names:
+            check_new_name(node.name)
+    for datastore in new.datastores:
+        stored = old.datastore(datastore.name) if old else None
+        try:
+            check_for_datastore(datastore.options, stored.options if stored else "")
+        except ClusterError as error:
+            raise ConfigurationError(f"datastore {datastore.name}: {error}") from None
 
 
 def current(socket: str) -> ClusterConfig:
@@ -131,6 +150,7 @@ async def change_in(
         while True:
             old = config_in(await _configuration(corrald))
             new = checked(edit(old))
+            check_proposal(old, new)
             if unstamped(new) == unstamped(old) and not always and corrald.active:
                 return old
             text = encodable(summary if isinstance(summary, str) else summary(old, new))[:NOTICE_MAX]

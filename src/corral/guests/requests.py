@@ -278,9 +278,9 @@ class Requests:
         ended = [ENDED.format(each) for each in before if each not in guest.targets]
         if guest.schedule is None:
             return Reply([f"the guest {guest.name} has no schedule", *ended])
-        every, rule = guest.schedule.every, retention.text_of(guest.schedule.keep)
-        limit = f", at {guest.schedule.bandwidth >> 10:,} KiB/s at most" * bool(guest.schedule.bandwidth)
-        first = f"the guest {guest.name} gets a snapshot every {every} s while it runs, and keeps {rule}"
+        every, rule = retention.period_text(guest.schedule.every), retention.text_of(guest.schedule.keep)
+        limit = f", at {guest.schedule.bandwidth / (1 << 20):,.2f} MiB/s at most" * bool(guest.schedule.bandwidth)
+        first = f"the guest {guest.name} gets a snapshot every {every} while it runs, and keeps {rule}"
         if retention.is_spared(guest, self._service.machine.time_of_day()):
             first += f"; for a day after its restore, none is deleted until {retention.SPARED_MAX} have expired"
         return Reply([first, *(f"each snapshot is sent to {each}{limit}" for each in guest.schedule.send), *ended])

@@ -211,7 +211,9 @@ def make(
         )
 
     def configure() -> ClusterConfig:
-        from corral.config.edits import assigned  # Only a new cluster needs it.
+        from corral.config.edits import assigned  # Only a new cluster needs these.
+        from corral.deploy.agents import check_here
+        from corral.deploy.changing import check_proposal
 
         ids = range(1, nodes + 1)
         taken: set[int] = set()
@@ -228,6 +230,8 @@ def make(
         )
         config = assigned(config, assignments)
         require_installed(config)
+        check_proposal(None, config)
+        list(check_here(config.fence))  # It refuses a misspelt agent. Health reports one that is missing.
         return config
 
     try:

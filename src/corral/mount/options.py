@@ -4,10 +4,10 @@ import re
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
-from corral.api.lockproto import DEFAULT, NAME_MAX
+from corral.api.lockproto import DEFAULT, NAME_MAX, gives_of
 from corral.base.errors import ClusterError
 from corral.base.hostmounts import NO_RETURN, split_options
-from corral.base.units import read_seconds
+from corral.base.units import ambiguity_of_time, read_seconds
 
 GRACE: Final = 120  # These two are seconds.
 GRACE_MAX: Final = 3600
@@ -131,6 +131,25 @@ def parse(texts: Iterable[str], *, sloppy: bool = False) -> MountOptions:
                 "lockproto=NAME, context=LABEL, or an option of mount(8) and systemd"
             )
     return MountOptions(**chosen)  # type: ignore[arg-type]
+
+
+def ambiguities(texts: Iterable[str]) -> list[str]:
+    """Returns a sentence for each option with an ambiguous unit."""
+    times = (each.removeprefix("grace=") for text in texts for each in split_options(text) if each.startswith("grace="))
+    return [f"the mount option grace={each}" for each in map(ambiguity_of_time, times) if each]
+
+
+def check_for_datastore(text: str, stored: str = "") -> None:
+    """Raises ClusterError unless all hosts can mount with these options. Those that are among the `stored` ones pass,
+    because a later version or a package of the hosts may know them."""
+    added = [each for each in split_options(text) if each not in split_options(stored)]
+    options = parse(added)
+    if ambiguous := ambiguities(added):
+        raise ClusterError(ambiguous[0])
+    if options.remount or not options.recovery:
+        raise ClusterError("no host can join the other mounts with `remount` or `norecovery`; leave that option out")
+    if options.lockproto != DEFAULT and not gives_of(options.lockproto).shared:
+        raise ClusterError(f"all hosts mount a datastore, and {options.lockproto} allows one mount; leave it out")
 
 
 def _lockproto(text: str) -> str:

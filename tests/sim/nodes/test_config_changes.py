@@ -11,7 +11,7 @@ import errno
 import pytest
 from msgspec.structs import replace
 
-from corral.base.errors import ClusterError, OutcomeUnknown
+from corral.base.errors import ClusterError, ConfigurationError, OutcomeUnknown
 from corral.base.time import MILLISECOND, SECOND
 from corral.config import edits, history
 from corral.deploy import changing
@@ -91,6 +91,8 @@ def test_a_change_reaches_every_node_its_file_and_the_history():
     async def body(cluster):
         assert await cluster.change(2, lambda config: config) == cluster.config
         await cluster.change(2, setting("detect", "2"), dry_run=True)
+        with pytest.raises(ConfigurationError, match="a node cannot be named"):
+            await cluster.change(2, setting("node.1.name", "2"))
         assert cluster.versions() == [0, 0, 0]
         new = await cluster.change(2, setting("detect", "2"), "slower")
         assert cluster.files[2].load() == new

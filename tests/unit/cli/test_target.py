@@ -19,6 +19,7 @@ from corral.cli.target import Prefers, Target
 from corral.config import edits
 from corral.localcluster.layout import Layout, make
 from corral.monitor.top.text import size, span
+from tests.unit.cli.tree import commands
 
 MACHINE = "machine.sock"
 LOCAL = "corral-local"
@@ -26,14 +27,6 @@ LOCAL = "corral-local"
 
 def corral(line, **environment):
     return CliRunner().invoke(main, line.split(), env={"CORRAL_DIR": None, "CORRAL_SOCKET": None} | environment)
-
-
-def commands(command=main, path=()):
-    yield " ".join(path), command
-    if isinstance(command, click.Group):
-        context = click.Context(command)
-        for name in command.list_commands(context):
-            yield from commands(command.get_command(context, name), (*path, name))
 
 
 @pytest.fixture
@@ -121,13 +114,6 @@ def test_the_help_fits_a_screen_and_loads_no_command():
 def test_duplicates_are_hidden_and_still_work():
     hidden = {path for path, command in commands() if command.hidden}
     assert hidden == {"cman links", "cman nodes", "renew", "init-step", "node-step", "boot-wait"}
-
-
-def test_no_option_for_a_time_refuses_a_unit():
-    for path, command in commands():
-        for option in command.params:
-            is_time = "econds" in (getattr(option, "help", "") or "").partition(" ")[0] or option.name == "timeout"
-            assert not is_time or option.type.name == "time", f"{path} {option.opts}"
 
 
 @given(st.floats(1, 2**50), st.floats(0.001, 10**6))

@@ -36,7 +36,7 @@ from corral.fuse.mounting import remount
 from corral.gfs.disk.superblock import lock_table
 from corral.ipc.answers import SETTINGS
 from corral.mount import callers
-from corral.mount.options import parse
+from corral.mount.options import ambiguities, parse
 
 
 @click.group(cls=Commands)
@@ -152,6 +152,7 @@ def mount(
     from corral.mount import remounting, standalone
 
     chosen = parse(options, sloppy=sloppy)
+    tell(*(f"warning: {each}. It is read as minutes" for each in ambiguities(options)))
     needs_node = target.is_named and not chosen.socket and not standalone.is_standalone(str(device), chosen)
     socket = target.own_node() if needs_node else chosen.socket or target.socket
     where = os.path.join(os.path.realpath(mountpoint.parent), mountpoint.name)

@@ -15,7 +15,9 @@ from corral.fuse.mounttable import SUBTYPE, mounts
 
 @click.command()
 @click.argument("path", type=click.Path(exists=True, file_okay=False, path_type=Path))
-@click.option("--minimum", type=Size(), help="Leave out free ranges below this size, such as 1M. Default: none.")
+@click.option(
+    "--minimum", type=Size(plausible=4096), help="Leave out free ranges below this size, such as 1M. Default: none."
+)
 @json_option
 def trim(path: Path, minimum: int | None, as_json: bool) -> None:
     """Discard the free blocks of the filesystem on PATH, so that a thin disk gets their space back.

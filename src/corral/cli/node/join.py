@@ -6,7 +6,6 @@ import click
 
 from corral.asking import answer_to
 from corral.base.endpoints import port_of
-from corral.base.errors import ConfigurationError
 from corral.base.words import count
 from corral.cli.cert import Place, place_options
 from corral.cli.node.options import new_node_options
@@ -14,6 +13,7 @@ from corral.cli.options import Time
 from corral.cli.output import ask_secret, json_option, print_json, print_lines, print_result, tell
 from corral.cli.setup.local import existing
 from corral.cli.target import Prefers, Target, pass_target
+from corral.config.names import check_new_name
 from corral.deploy import tokens
 from corral.deploy.nodelist import Wanted
 from corral.ipc.answers import MEMBERSHIP
@@ -21,6 +21,8 @@ from corral.ipc.joining import LIFE_MAX_S, WITHDRAW
 from corral.localcluster.layout import free_port
 from corral.monitor.snapshot import names_in
 from corral.real.clock import local_time, timestamp
+
+LIFE = Time(click.IntRange(1, LIFE_MAX_S), plausible=120)
 
 
 @click.command()
@@ -35,7 +37,8 @@ from corral.real.clock import local_time, timestamp
     "--valid",
     "seconds",
     default="1h",
-    callback=lambda context, option, text: Time(click.IntRange(1, LIFE_MAX_S)).convert(text, option, context),
+    metavar="TIME",
+    callback=lambda context, option, text: LIFE.convert(text, option, context),
     show_default=True,
     help="The life of the token.",
 )
@@ -48,11 +51,9 @@ def token(name: str, address: str, seconds: int, withdraw: bool, wanted: Wanted,
 
     The token works once, and is as secret as a key. The cluster does not change until it is used. A new token for the
     same NAME on the same node replaces the earlier one."""
-    from corral.cli.setup.init import is_name  # they load large libraries
-    from corral.deploy.commands.admission import invite
+    from corral.deploy.commands.admission import invite  # It loads large libraries.
 
-    if not is_name(name) or name.isdecimal() or name.startswith("-"):
-        raise ConfigurationError(f"{name}: a name has letters, digits, -, _ and ., and is no number")
+    check_new_name(name)
     with place.socket() as socket:
         status = answer_to(MEMBERSHIP, socket)
         maker = names_in(status).label(status.node)

@@ -21,6 +21,7 @@ from corral.cli.target import (
     pass_target,
 )
 from corral.config.datastores import is_plain_path
+from corral.config.names import check_new_name
 from corral.deploy.commands.nodes import Newcomer, Nodes
 from corral.deploy.nodelist import Wanted
 from corral.deploy.reach.hosts import Site
@@ -159,11 +160,11 @@ class Reached:
         self, wanted: Wanted, *, ssh: str | None, name: str, address: str, no_mount: bool, prefix: str
     ) -> Newcomer:
         """Returns the machine of a new node. Call it inside `nodes`."""
-        from corral.cli.setup.init import destination_of, is_name
+        from corral.cli.setup.init import destination_of
         from corral.deploy.reach.site import InstalledSite, SshNewcomer
 
-        if name and (not is_name(name) or name.isdecimal() or name.startswith("-")):
-            raise ConfigurationError(f"--name {name}: a name has letters, digits, -, _ and ., and is no number")
+        if name:
+            check_new_name(name)
         wanted = wanted._replace(name=name, address=address)
         if isinstance(self._site, LocalSite):
             _refuse_for_local(ssh=ssh, prefix=prefix)
@@ -176,6 +177,7 @@ class Reached:
         usual, destination = destination_of(0, ssh)
         if not name and usual == "node0":
             raise ConfigurationError(f"--ssh {ssh}: an address gives the node no name; write NAME={ssh}")
+        check_new_name(name or usual)  # The change would be refused only after the installation.
         wanted = wanted._replace(name=name or usual)
         return SshNewcomer(self._site, wanted, destination, tell, prefix, mount=not no_mount)
 

@@ -1,6 +1,7 @@
 """The command `corral init` sets up a new cluster of several machines. It makes an archive for each, or does everything
 with --ssh."""
 
+import math
 import os
 import re
 import shlex
@@ -18,12 +19,13 @@ from corral.base.errors import ConfigurationError, OutOfRange
 from corral.base.ids import NodeId
 from corral.base.time import from_seconds
 from corral.base.words import count
-from corral.cli.options import Time, no_guests_option
+from corral.cli.options import Stored, Time, no_guests_option
 from corral.cli.output import ask_secret, print_lines, tell
 from corral.cli.setup.over import Installed, set_option, transport_option
 from corral.config import edits
 from corral.config.datastores import is_plain_path
 from corral.config.fence import RESERVATIONS, FenceConfig, manual_fencing
+from corral.config.names import is_name
 from corral.config.providers import MEMBERSHIPS
 from corral.config.schema import (
     PROVIDERS,
@@ -38,6 +40,7 @@ from corral.config.schema import (
 from corral.deploy import agents
 from corral.deploy.adapters import units as unit
 from corral.deploy.archives import make
+from corral.deploy.changing import check_proposal
 from corral.deploy.commands import choice
 from corral.deploy.commands.survey import Asked
 from corral.deploy.disks.reservations import Action, UnitReport, act
@@ -86,9 +89,12 @@ MOUNT: Final = "/srv/data"
     help="With --ssh: the configuration of ssh, if it is not ~/.ssh/config.",
 )
 @click.option("--name", help="The cluster's name; default: the name of the directory.")
-@click.option("--detect", type=Time(), default=2.0, show_default=True, help="Seconds until a silent node has failed.")
+@click.option(
+    "--detect", cls=Stored, type=Time(), default=2.0, show_default=True, help="Seconds until a silent node has failed."
+)
 @click.option(
     "--disk-timeout",
+    cls=Stored,
     type=Time(click.IntRange(1, 86400)),
     help="Seconds until a mount is removed whose disk answers only other nodes.  [default: 60]",
 )
@@ -145,6 +151,8 @@ def init(
     cluster = name or directory.resolve().name
     if fence is not None and fence_by is not None:
         raise click.UsageError("--fence and --fence-by exclude each other")
+    if not math.isfinite(detect):  # The schema checks all other numbers.
+        raise ConfigurationError(f"--detect is a number of seconds, not {detect}")
     if disk_timeout is not None and disk_timeout < 10 * detect:
         raise click.UsageError(f"--disk-timeout must be at least 10 times --detect, which is {10 * detect:g} seconds")
     wanted = () if fence_by is None else _methods(fence_by)
@@ -168,6 +176,7 @@ def init(
         if assignments:
             config = edits.assigned(config, assignments)
         require_installed(config)
+        check_proposal(earlier, config)
         return with_fencing(config, config.fence)  # This checks the table before any file is created.
 
     entries = tuple(_node(number, text) for number, text in enumerate(nodes, 1))
@@ -322,10 +331,6 @@ def _node(number: NodeId, text: str) -> NodeConfig:
     if equals and not is_name(name):
         raise ConfigurationError(f"--node {text}: a name has letters, digits, -, _ and . only")
     return NodeConfig(number, with_port(address, PORT), name or f"node{number}")
-
-
-def is_name(name: str) -> bool:
-    return name.isascii() and name.replace("-", "").replace("_", "").replace(".", "").isalnum()
 
 
 def _words(command: str) -> list[str]:

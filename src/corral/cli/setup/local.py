@@ -11,7 +11,7 @@ from corral.base.errors import ClusterError, ConfigurationError
 from corral.base.text import shell_word
 from corral.base.time import from_seconds, to_seconds
 from corral.base.words import count
-from corral.cli.options import Size, Time
+from corral.cli.options import Size, Stored, Time
 from corral.cli.output import print_lines, tell
 from corral.cli.setup.over import lockproto_option, over_option, set_option, transport_option
 from corral.cli.target import (
@@ -48,12 +48,14 @@ def _local_config(layout: Layout) -> ClusterConfig:
 @click.option("--size", type=Size(), default="1G", show_default=True, help="Size of the shared disk image.")
 @click.option(
     "--detect",
+    cls=Stored,
     type=Time(),
     default=0.5,
     help="Seconds until a silent node has failed.  [default: 0.5, and more for many nodes on few processors]",
 )
 @click.option(
     "--disk-timeout",
+    cls=Stored,
     type=Time(),
     help="Seconds until a mount is removed whose disk answers only other nodes.  [default: 60]",
 )

@@ -12,7 +12,7 @@ import corral
 from corral.base.errors import ClusterError
 from corral.cli.commands import Commands
 from corral.cli.operations import run_operation
-from corral.cli.options import yes_option
+from corral.cli.options import Stored, yes_option
 from corral.cli.output import confirm_unless, json_option, print_json, print_result, print_table, tell
 from corral.cli.snapshot import replicas, results
 from corral.cli.snapshot.subjects import local_time, mounts_at, opened, subject_argument
@@ -127,10 +127,10 @@ def delete(socket: str, subject: str, name: str, *, yes: bool, as_json: bool) ->
 
 @snapshot.command()
 @click.argument("guest")
-@click.option("--every", type=replicas.PERIOD, help="The time between snapshots, such as 1h.")
+@click.option("--every", cls=Stored, type=replicas.PERIOD, help="The time between snapshots, such as 1h, daily or 30d.")
 @click.option("--keep", "rule", metavar="RULE", callback=_read_rule, help=KEEP)
 @click.option("--send", multiple=True, metavar="[HOST:]DIRECTORY", help="Send each snapshot there. It may be repeated.")
-@replicas.bandwidth_option
+@replicas.bandwidth_option(cls=Stored)
 @click.option(
     "--off", is_flag=True, help="End the schedule, or forget the replicas of a directory. No data is deleted."
 )

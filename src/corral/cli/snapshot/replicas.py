@@ -9,13 +9,14 @@ import stat
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import click
 
 from corral.base.errors import ClusterError
-from corral.cli.options import Size, Time
+from corral.cli.options import Period, Rate
 from corral.cli.output import json_option, print_json, print_result, print_table, tell
 from corral.cli.snapshot.results import record
 from corral.cli.snapshot.subjects import local_time, opened, subject_argument
@@ -27,7 +28,7 @@ from corral.guests.snapshots.subject import Subject
 if TYPE_CHECKING:
     from corral.guests.replicas.points import Point
 
-PERIOD: Final = Time(click.IntRange(EVERY_MIN, EVERY_MAX))
+PERIOD: Final = Period(click.IntRange(EVERY_MIN, EVERY_MAX), plausible=300)
 
 
 def _read_bandwidth(_context: click.Context, _option: click.Parameter, size: int | None) -> int:
@@ -36,8 +37,12 @@ def _read_bandwidth(_context: click.Context, _option: click.Parameter, size: int
     return size or 0
 
 
-bandwidth_option = click.option(
-    "--bandwidth", type=Size(), callback=_read_bandwidth, help="Send at most so many bytes a second, such as 10M."
+bandwidth_option = partial(
+    click.option,
+    "--bandwidth",
+    type=Rate(),
+    callback=_read_bandwidth,
+    help="Send at most so many bytes a second, such as 10M.",
 )
 
 
@@ -87,7 +92,7 @@ def _recording_errors(socket: str, subject: str, target: str, every: int = 0) ->
 @click.argument("destination", metavar="[HOST:]DIRECTORY")
 @click.option("--snapshot", "name", default="", metavar="NAME", help="Send this snapshot in place of the newest one.")
 @click.option("--every", type=PERIOD, help="Your timer sends this directory so often. Health warns if it is late.")
-@bandwidth_option
+@bandwidth_option()
 @json_option
 @acts_through_member_here
 def send(

@@ -83,6 +83,7 @@ class Datastores:
         """`overwrite` is the command that replaces the content of the LUN, or "" if the operator has agreed to that."""
         lock_table(table_of(self._config, wanted))
         wanted = self._completed(wanted)
+        changing.check_proposal(self._config, replace(self._config, datastores=(wanted,)))  # before the LUN is changed
         known = self._config.datastore(wanted.name)
         lun = Lun(self._members(), self._config, wanted, overwrite)
         if known is None and self._mounts(wanted.name) and not (lun.decision is Decision.KEEP and lun.sample.used):

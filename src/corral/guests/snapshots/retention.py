@@ -46,6 +46,13 @@ def text_of(rule: Rule) -> str:
     return ",".join(f"{period}={count}" for period, count in rule.items())
 
 
+def period_text(seconds: int) -> str:
+    """Returns a period in the unit that suits it: 1 day, 90 minutes, 3.5 hours."""
+    units = (("day", 86400), ("hour", 3600), ("minute", 60), ("second", 1))
+    unit, length = next(each for each in units if seconds % each[1] == 0 or seconds > 3 * each[1])
+    return f"{seconds / length:.4g} {unit}{'s' * (seconds != length)}"
+
+
 def is_spared(guest: Guest, now: float) -> bool:
     return bool(guest.restored_at) and abs(now - guest.restored_at) < SPARED_S
 
