@@ -74,9 +74,9 @@ def check_proposal(old: ClusterConfig | None, new: ClusterConfig) -> None:
 
     It examines only what `new` changes, and never runs when a file is loaded. So a value that another version has
     stored stops no node, and prevents no other change."""
-    names = {(node.id, node.name) for node in old.nodes} if old else set()
+    names = {node.name for node in old.nodes} if old else set()
     for node in new.nodes:
-        if node.name not in ("", str(node.id)) and (node.id, node.name) not in names:
+        if node.name not in ("", str(node.id), *names):
             check_new_name(node.name)
     for datastore in new.datastores:
         stored = old.datastore(datastore.name) if old else None
