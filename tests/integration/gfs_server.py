@@ -26,7 +26,7 @@ SIZE = 256 << 20
 async def main(path: str, image: str, minor: int | None) -> None:
     world = RealWorld(tempfile.mkdtemp(dir=os.path.dirname(image)), guest=True)
     disk = await world.disk(image)
-    await mkfs.format(world, disk, cluster="test", name="posix", journals=1)
+    await mkfs.format(world, disk, cluster="test", name="posix", journals=1, owner=(os.geteuid(), os.getegid()))
 
     async def make(notifier: Notifier) -> Filesystem:
         filesystem = await mount(world, disk, None, slot=0, notifier=notifier)

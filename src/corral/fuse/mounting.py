@@ -413,7 +413,7 @@ def _fusermount_refusal(action: str, path: str, output: bytes) -> str:
         hint = f"; allow all users to open it with: sudo chmod 666 {DEVICE}"
     elif "ermission denied" in said or "not permitted" in said:
         hint = _confined(path)
-    elif action == "unmount" and "busy" not in said:
+    elif action == "unmount":
         hint = "; if another user has mounted it, use sudo"
     return f"{FUSERMOUNT} could not {action} {path} ({said[:200]}){hint}"
 
@@ -441,21 +441,23 @@ def unmount(path: str, *, lazy: bool) -> None:
         argv = [_fusermount("unmounting"), "-u", *(["-z"] if lazy else []), "--", path]
         done = _run(argv)
         if done.returncode and mounted_at(path) is not None:
+            if os.strerror(errno.EBUSY).encode() in done.stderr:
+                raise _in_use(path)
             raise MountError(_fusermount_refusal("unmount", path, done.stderr))
         return
     if _libc.umount2(os.fsencode(path), _MNT_DETACH if lazy else 0) == 0:
         return
     number = ctypes.get_errno()
     if number == errno.EBUSY:
-        users = users_of(absolute(path))
-        by = (
-            f" by {named(users)}; end these programs first"
-            if users
-            else f"; see which programs use it with: fuser -vm {path}"
-        )
-        raise MountError(f"{path} is in use{by}")
+        raise _in_use(path)
     if number not in (errno.EINVAL, errno.ENOENT):
         raise MountError(f"{path} cannot be unmounted ({os.strerror(number)})")
+
+
+def _in_use(path: str) -> MountError:
+    if users := users_of(absolute(path)):
+        return MountError(f"{path} is in use by {named(users)}; end these programs first")
+    return MountError(f"{path} is in use; see which programs use it with: fuser -vm {path}")
 
 
 def abort_connection(mounted: MountEntry) -> bool:

@@ -279,7 +279,8 @@ def await_waiting(socket: str, device: Path, mountpoint: Path, options: str, pro
     mounted, first = mounted_at(str(mountpoint)), _waiting_at(mountpoint)
     if mounted is None or first is None or not waits_at(first, socket) or not servers.is_device(first, device):
         return False
-    if parse([options]) != parse([first.options], sloppy=True):
+    # A mount of an older version does not show allow_other, and a mount of root always has it.
+    if parse([options, "allow_other"]) != parse([first.options, "allow_other"], sloppy=True):
         return False
     progress(first.sentence())
     ended = first.attempts - bool(first.starting)

@@ -117,17 +117,22 @@ def mkfs(
     discard_fault: str | None = None,
 ) -> Made:
     """Creates a filesystem. If `path` does not exist, it becomes an image of `size` bytes. `discard_fault` is the
-    result of `try_discard`; without one the nightly trim is off. Raises ClusterError."""
+    result of `try_discard`; without one the nightly trim is off. The root directory of an image belongs to the caller,
+    and that of a block device to root. Raises ClusterError."""
 
     async def work(world: World, disk: Disk, claim: Claim | None) -> Made:
         bitmaps = 1 if small_groups else None
-        made = await make(world, disk, cluster=cluster, name=name, journals=journals, bitmaps=bitmaps, claim=claim)
+        made = await make(
+            world, disk, cluster=cluster, name=name, journals=journals, bitmaps=bitmaps, claim=claim, owner=owner
+        )
         if discard_fault is not None:
             device = Device(world, disk, None if claim is None else claim.guard)
             await record.store_first(device, record.after_trial(world.wall_ns(), discard_fault))
         return made
 
     try:
+        # A member of the group `disk` may format a LUN, but that user must not own it on every host.
+        owner = (0, 0) if os.geteuid() == 0 or path.is_block_device() else (os.geteuid(), os.getegid())
         if path.exists():
             return on_disk(path, work, tell, writes=True)
         if size is None:

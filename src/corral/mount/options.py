@@ -40,6 +40,7 @@ SWITCHES: Final = {
     "noatime": ("relatime", False),
     "autoremount": ("returns", True),
     NO_RETURN: ("returns", False),
+    "allow_other": ("allow_other", True),
     "lost=error": ("kills", False),
     "lost=kill": ("kills", True),
 }
@@ -50,7 +51,7 @@ ACCESS_TIMES: Final = frozenset({"strictatime", "diratime", "lazytime"})
 WITHOUT_EFFECT: Final = frozenset(
     {"defaults", "auto", "noauto", "nofail", "_netdev"}  # for mount(8) and systemd
     | {"user", "nouser", "users", "owner", "group", "loud", "silent", "seclabel"}
-    | {"allow_other", "default_permissions", "acl", "user_xattr"}  # corral always behaves like this
+    | {"default_permissions", "acl", "user_xattr"}  # corral always behaves like this
     | {"atime", *ACCESS_TIMES}
     | {f"no{option}" for option in ACCESS_TIMES}
 )
@@ -81,6 +82,7 @@ class MountOptions(NamedTuple):
     idle_commit: bool = True  # changes become durable as soon as they pause or are finished
     context: str = ""  # SELinux gives all files this label. It is between double quotes, because it may have commas.
     direct_threads: bool = True  # threads in C serve most requests with O_DIRECT
+    allow_other: bool = False  # Other users may enter the mount of an ordinary user, as they may every mount of root.
 
     def __str__(self) -> str:
         """The text from which `parse` reads the same options."""

@@ -104,6 +104,7 @@ def fuse_options(device: str, options: MountOptions) -> Options:
     return Options(
         source=device,
         read_only=options.read_only,
+        allow_other=options.allow_other or None,
         suid=options.suid,
         devices=options.devices,
         executable=options.executable,

@@ -16,7 +16,8 @@ from corral.real import syscalls
 from corral.real.proc import procfs
 
 NAME: Final = "corral-options:"
-FIXED: Final = frozenset(MountOptions._fields) - FLAGS - {"socket", "relatime"}  # A remount cannot change these.
+# A remount cannot change these options. mount(8) names relatime and allow_other also if the mount did not get them.
+FIXED: Final = frozenset(MountOptions._fields) - FLAGS - {"socket", "relatime", "allow_other"}
 
 
 def show_options(options: MountOptions) -> None:

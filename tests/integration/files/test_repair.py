@@ -3,7 +3,6 @@
 import asyncio
 import gzip
 import json
-import os
 import signal
 import subprocess
 import sys
@@ -164,7 +163,7 @@ def test_a_dump_is_checked_like_its_device(image: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root, to mount")
+@pytest.mark.root
 def test_the_demo_of_damage() -> None:
     assert find_mkfs() is not None
     done = subprocess.run([*CORRAL, "demo", "--damage", "--quick"], capture_output=True, text=True, check=False)

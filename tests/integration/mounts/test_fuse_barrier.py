@@ -23,7 +23,7 @@ from tests.integration.fuse_support import (
 from tests.support.models.memfs import MemoryFilesystem
 from tests.support.plants.beside import caught_by
 
-pytestmark = [*needs_fuse, pytest.mark.skipif(os.geteuid() != 0, reason="only root may open a file by its handle")]
+pytestmark = [*needs_fuse, pytest.mark.root]  # Only root may open a file by its handle.
 
 MINUTE = 60 * 1_000_000_000
 

@@ -295,6 +295,7 @@ def test_the_kernel_learns_a_smaller_size_also_if_replies_with_it_are_overtaken(
 
 
 @needs_statx
+@pytest.mark.root  # Without a handle, the lookup of the file waits for the page of the read.
 def test_a_smaller_size_is_learned_while_a_read_waits_for_its_reply(mountpoint: Path) -> None:
     async def story(mounted: Mount, filesystem: MemoryFilesystem) -> None:
         notifier = mounted.session.notifier
@@ -317,11 +318,16 @@ def test_a_smaller_size_is_learned_while_a_read_waits_for_its_reply(mountpoint: 
 
 
 @needs_statx
-def test_a_file_that_cannot_be_reached_is_an_error(mountpoint: Path) -> None:
+@pytest.mark.parametrize("by", ["handle", "path"])
+def test_a_file_that_cannot_be_reached_is_an_error(mountpoint: Path, by: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    if by == "path":
+        refuse_handles(monkeypatch)
+
     async def story(mounted: Mount, filesystem: MemoryFilesystem) -> None:
         notifier = mounted.session.notifier
-        with pytest.raises(OSError, match="Stale"):
-            await notifier.learn_size(987654, 1, b"")
+        for path in (b"", b"/removed"):
+            with pytest.raises(OSError, match="Stale"):
+                await notifier.learn_size(987654, 1, path)
         await call((mountpoint / "file").write_bytes, b"long")
         assert notifier.place is not None
         notifier.place = notifier.place[0], notifier.place[1] + 1
@@ -390,6 +396,7 @@ def alone_on_a_processor(process: int) -> int:
     return first
 
 
+@pytest.mark.root  # It gives a process real-time priority.
 @needs_two_processors
 def test_a_thread_is_runnable_from_its_reply_until_it_has_run(mountpoint: Path) -> None:
     async def story(mounted: Mount, filesystem: MemoryFilesystem) -> None:
@@ -434,6 +441,7 @@ def test_a_thread_is_runnable_from_its_reply_until_it_has_run(mountpoint: Path) 
 
 
 @needs_statx
+@pytest.mark.root  # It gives a process real-time priority.
 @needs_two_processors
 @pytest.mark.parametrize(
     ("request_", "change", "by_handle"),
@@ -774,6 +782,7 @@ def test_notifications_and_requests_of_the_same_files_do_not_deadlock(mountpoint
 
     async def story(mounted: Mount, filesystem: MemoryFilesystem) -> None:
         notifier = mounted.session.notifier
+        await call(os.stat, mountpoint)  # Until the kernel has taken the mode of this directory, only root may use it.
         clients = [await python(CHURN, mountpoint, number) for number in range(3)]
 
         async def disturb(number: int) -> None:

@@ -96,11 +96,12 @@ def test_stat_returns_the_attributes_that_were_set(here: Path) -> None:
     path = here / "file"
     path.write_bytes(b"x" * 1000)
     os.chmod(path, 0o640)
-    os.chown(path, 12, 34)
+    owner = (12, 34) if os.geteuid() == 0 else (os.geteuid(), os.getegid())
+    os.chown(path, *owner)
     os.utime(path, ns=(1_000_000_001, -1_000_000_001))
     status = os.stat(path)
     assert stat.filemode(status.st_mode) == "-rw-r-----"
-    assert (status.st_uid, status.st_gid, status.st_size, status.st_nlink) == (12, 34, 1000, 1)
+    assert (status.st_uid, status.st_gid, status.st_size, status.st_nlink) == (*owner, 1000, 1)
     assert (status.st_atime_ns, status.st_mtime_ns) == (1_000_000_001, -1_000_000_001)
     assert status.st_blocks * 512 >= 1000
 
@@ -126,6 +127,7 @@ def test_umask_and_creation_mode(here: Path) -> None:
     assert modes == {"file": "-rw-r-----", "dir": "drwxr-x---", "fifo": "prw-r-----"}
 
 
+@pytest.mark.root
 def test_device_nodes_keep_their_number(here: Path) -> None:
     os.mknod(here / "null", stat.S_IFCHR | 0o600, os.makedev(1, 300))
     status = os.stat(here / "null")
@@ -464,7 +466,7 @@ def test_missing_objects_are_reported(here: Path, is_gfs: bool) -> None:
     assert (here / "copy").read_bytes() == b"copy me"
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="adds journals")
+@pytest.mark.root  # It adds journals.
 def test_journals_are_added_through_any_directory_of_the_mount(here: Path) -> None:
     before = journals.add(here, 1)
     assert journals.add(here, 1) >= before
@@ -476,7 +478,7 @@ def test_journals_are_added_through_any_directory_of_the_mount(here: Path) -> No
         journals.add(here / "missing", 1)
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="becomes another user to lose CAP_FSETID")
+@pytest.mark.root  # It becomes another user to lose CAP_FSETID.
 @pytest.mark.parametrize("how", ["write", "truncate", "open", "fallocate"])
 def test_setuid_bit_goes_when_a_stranger_writes(here: Path, how: str) -> None:
     path = here / f"program-{how}"
@@ -492,7 +494,7 @@ def test_setuid_bit_goes_when_a_stranger_writes(here: Path, how: str) -> None:
     assert stat.filemode(os.stat(path).st_mode) == "-rwxrwxrwx"
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="changes the owner")
+@pytest.mark.root  # It changes the owner.
 @pytest.mark.parametrize("owner", [5, -1])
 @pytest.mark.parametrize("kind", ["file", "fifo", "socket", "device", "directory"])
 def test_chown_takes_setuid_from_everything_but_directories(here: Path, tmp_path: Path, kind: str, owner: int) -> None:
@@ -521,7 +523,7 @@ def test_dates_far_away_do_no_harm(server: Server, here: Path) -> None:
         assert (os.stat(path).st_mtime > 0) == (seconds > 0)
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="becomes another user")
+@pytest.mark.root  # It becomes another user.
 def test_permissions_are_checked_by_the_kernel(here: Path) -> None:
     (here / "secret").write_bytes(b"x")
     os.chmod(here / "secret", 0o600)

@@ -293,16 +293,28 @@ def test_a_dead_mount_is_known_though_the_kernel_still_answers_stat_for_it(mount
     Server(mountpoint).unmount()
 
 
+WRITE_LATER = """
+import sys
+with open(sys.argv[1], "wb", buffering=0) as file:
+    print("open", flush=True)
+    sys.stdin.read()
+    print(file.write(b"still here"))
+"""
+
+
 def test_a_mount_in_use_is_not_unmounted_unless_lazily(mountpoint: Path) -> None:
+    """Another process has the file. Otherwise the start of fusermount3 would close it, and wait for this process."""
+
     async def story(mounted: Mount, filesystem: MemoryFilesystem) -> None:
-        fd = await open_file(mountpoint / "file")
-        with pytest.raises(MountError, match=rf"is in use by .*\({os.getpid()}\)"):
+        program = await python(WRITE_LATER, mountpoint / "file")
+        assert program.stdout is not None
+        assert await program.stdout.readline() == b"open\n"
+        with pytest.raises(MountError, match=rf"is in use by .*\({program.pid}\)"):
             await mounted.unmount()
         gone = asyncio.ensure_future(mounted.unmount(lazy=True))
         await until(lambda: mounted_at(str(mountpoint)) is None)
-        assert await call(os.write, fd, b"still here") == 10
         assert not gone.done()
-        await call(os.close, fd)
+        assert await ended(program) == b"10\n"
         await gone
         assert filesystem.destroyed
 
@@ -388,7 +400,7 @@ asyncio.run(main())
 """
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="becomes an ordinary user")
+@pytest.mark.root  # It becomes an ordinary user.
 def test_an_ordinary_user_mounts_through_fusermount3(tmp_path_factory: pytest.TempPathFactory) -> None:
     if shutil.which(FUSERMOUNT) is None:
         pytest.skip("fusermount3 is missing (apt-get install fuse3)")

@@ -5,6 +5,7 @@ import signal
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import Final
 
 import click
 
@@ -13,13 +14,23 @@ from corral.cli.operations import working_mounts
 from corral.guests.snapshots import directories
 from corral.guests.snapshots.subject import GUEST, Subject, summaries
 
+OF_USER: Final = (
+    "snapshots need a cluster that root has started, and an ordinary user has started this one; start another one "
+    "with: sudo corral up --mount --dir NEW_DIRECTORY"
+)
+
 subject_argument = click.argument("subject")
 
 
 def mounts_at(socket: str) -> dict[str, str]:
+    """Returns the mount points of the datastores. Raises ClusterError if the caller cannot use their snapshots."""
+    is_of_user = os.path.exists(socket) and os.stat(socket).st_uid != 0
     if os.geteuid() != 0:
-        raise ClusterError("only root has access to snapshots; use sudo")
-    return working_mounts(socket)
+        raise ClusterError(OF_USER if is_of_user else "only root has access to snapshots; use sudo")
+    mounts = working_mounts(socket)
+    if is_of_user and not all(map(os.path.ismount, mounts.values())):
+        raise ClusterError(OF_USER)
+    return mounts
 
 
 def _subject(name: str, mounts: dict[str, str]) -> Subject:

@@ -15,6 +15,7 @@ import os
 import struct
 import threading
 import time
+from contextlib import suppress
 from typing import Final, NamedTuple, TypeAlias, final
 
 from corral.api.gfs import INO_MASK
@@ -96,9 +97,12 @@ def _open(mountpoint: str, ino: int, generation: int, path: bytes) -> int:
     try:
         return open_by_handle(directory, ino, generation)
     except OSError as error:
-        if error.errno not in (errno.EPERM, errno.ENOSYS) or not path.startswith(b"/"):
+        if error.errno not in (errno.EPERM, errno.ENOSYS):
             raise
-        return os.open(path.lstrip(b"/"), os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=directory)
+        if path.startswith(b"/"):
+            with suppress(FileNotFoundError, NotADirectoryError):
+                return os.open(path.lstrip(b"/"), os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=directory)
+        raise _failure(errno.ESTALE) from None  # The notifier would take EPERM and ENOENT for success.
     finally:
         os.close(directory)
 
