@@ -19,9 +19,10 @@ import uvloop
 from corral.fuse import replies
 from corral.fuse.coherence import notify, probe, sizes
 from corral.fuse.mount import Mount, mount
-from corral.fuse.mounting import FUSERMOUNT, Options, unmount
+from corral.fuse.mounting import Options, unmount
 from corral.fuse.mounttable import mounted_at
 from corral.fuse.negotiation import FuseLimits
+from corral.fuse.obstacles import FUSERMOUNT
 from tests.support.models.memfs import MemoryFilesystem
 
 ROOT_DIRECTORY = Path(__file__).parents[2]

@@ -4,7 +4,7 @@ Root calls mount(2) itself. Other users need the setuid program fusermount3, whi
 back over a socket pair. All functions block (a dead or hung mount makes even stat() wait), so mount.py runs them in a
 thread, while the loop answers the requests that they cause.
 
-Every error is one sentence with its cause and the next step.
+Every error is one sentence with its cause and the next step. obstacles.py explains why FUSE is refused.
 """
 
 import contextlib
@@ -19,23 +19,23 @@ import tempfile
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
-from pathlib import PurePath
+from pathlib import Path
 from typing import Final, TypeVar
 
 import msgspec
 
 from corral.base.errors import ClusterError
 from corral.base.text import shell_word
+from corral.fuse import obstacles
 from corral.fuse.control import open_control, write_control
 from corral.fuse.mounttable import SUBTYPE, MountEntry, absolute, is_mounted, mounted_at, mounts
 from corral.fuse.negotiation import FuseLimits
+from corral.fuse.obstacles import DEVICE, FUSERMOUNT
 from corral.fuse.users import named, users_of
 
 T = TypeVar("T")
 
 SELINUX: Final = "/sys/fs/selinux/enforce"
-DEVICE: Final = "/dev/fuse"
-FUSERMOUNT: Final = "fusermount3"
 FUSERMOUNT_TIMEOUT_S: Final = 10.0
 PROBE_S: Final = 1.0
 
@@ -175,9 +175,7 @@ def check_mountpoint(path: str, options: Options) -> str:
 def open_and_mount(path: str, options: Options) -> int:
     """Returns the connection's device descriptor, non-blocking. The kernel's INIT can be read from it."""
     if not os.path.exists(DEVICE):
-        raise MountError(
-            f"there is no {DEVICE}; load the module with: sudo modprobe fuse (in a container pass --device {DEVICE})"
-        )
+        raise MountError(obstacles.device_refusal(errno.ENOENT))
     dead = _is_dead_corral(path)
     if options.replaces and not (dead and is_mounted(MountEntry(options.replaces, path, SUBTYPE, ""))):
         raise MountError(f"the dead mount on {path} has been unmounted or replaced, so it does not come back")
@@ -188,14 +186,19 @@ def open_and_mount(path: str, options: Options) -> int:
     return _mount_as_user(path, options)
 
 
-def why_not_here(path: str) -> str:
-    """Tries to mount on this empty directory. Returns the reason if that is impossible, otherwise ""."""
+def why_not_here(directory: Path) -> str:
+    """Tries to mount and to unmount below this directory. Returns the reason if that is impossible, otherwise "".
+    Raises OSError if it cannot make a directory there."""
+    trial = absolute(tempfile.mkdtemp(prefix="corral-trial-", dir=directory))
     try:
-        fd = open_and_mount(check_mountpoint(path, DEFAULTS), DEFAULTS)
+        os.close(open_and_mount(trial, DEFAULTS))
+        unmount(trial, lazy=True)
     except MountError as error:
-        return str(error)
-    os.close(fd)
-    unmount(path, lazy=True)
+        if mounted_at(trial) is not None:
+            return f"{error}. Then remove this trial mount with: {FUSERMOUNT} -u {shell_word(trial)}"
+        os.rmdir(trial)
+        return str(error).replace(trial, os.path.dirname(trial))
+    os.rmdir(trial)
     return ""
 
 
@@ -235,9 +238,7 @@ def _mount_as_root(path: str, options: Options) -> int:
     try:
         fd = os.open(DEVICE, os.O_RDWR | os.O_CLOEXEC | os.O_NONBLOCK)
     except OSError as error:
-        raise MountError(
-            f"{DEVICE} cannot be opened ({error.strerror}); in a container pass --device {DEVICE}"
-        ) from None
+        raise MountError(obstacles.device_refusal(error.errno or errno.EIO)) from None
     data = f"fd={fd},rootmode=40000,user_id={os.getuid()},group_id={os.getgid()},default_permissions"
     data += f",max_read={options.limits.max_write}"
     if options.allow_other is not False:
@@ -249,7 +250,7 @@ def _mount_as_root(path: str, options: Options) -> int:
         return fd
     number = ctypes.get_errno()
     os.close(fd)
-    raise MountError(_why_not_mounted(path, number))
+    raise MountError(obstacles.kernel_refusal(path, number))
 
 
 def _flags(options: Options) -> int:
@@ -328,16 +329,6 @@ def _propagate_beneath(path: str, options: Options) -> int | None:
     return fd
 
 
-def _why_not_mounted(path: str, number: int) -> str:
-    if number == errno.EPERM:
-        return f"mounting on {path} is not permitted; run it with CAP_SYS_ADMIN (in a container: --cap-add SYS_ADMIN)"
-    if number == errno.ENODEV:
-        return "this kernel has no FUSE; load the module with: sudo modprobe fuse"
-    if number == errno.EBUSY:
-        return f"{path} is busy; see which programs use it: fuser -vm {path}"
-    return f"mounting on {path} failed ({os.strerror(number)}); see the kernel's log with: dmesg"
-
-
 def _mount_as_user(path: str, options: Options) -> int:
     chosen = [
         "ro" if options.read_only else "rw",
@@ -361,7 +352,7 @@ def _mount_by_fusermount(path: str, chosen: list[str]) -> int:
         done = _run([program, "-o", ",".join(chosen), "--", path], commfd=theirs.fileno())
         theirs.close()
         if done.returncode:
-            raise MountError(_fusermount_refusal("mount on", path, done.stderr))
+            raise MountError(obstacles.mount_refusal(path, done.stderr))
         return _receive_descriptor(ours, path)
 
 
@@ -380,9 +371,7 @@ def _receive_descriptor(channel: socket.socket, path: str) -> int:
 def _fusermount(purpose: str) -> str:
     program = shutil.which(FUSERMOUNT)
     if program is None:
-        raise MountError(
-            f"{purpose} as an ordinary user needs {FUSERMOUNT}; install it with: sudo apt-get install -y fuse3"
-        )
+        raise MountError(obstacles.no_fusermount(purpose))
     return program
 
 
@@ -404,32 +393,6 @@ def _run(argv: list[str], commfd: int | None = None) -> subprocess.CompletedProc
         raise MountError(f"{argv[0]} did not answer within {FUSERMOUNT_TIMEOUT_S:.0f} s; is the path hung?") from None
 
 
-def _fusermount_refusal(action: str, path: str, output: bytes) -> str:
-    said = " ".join(output.decode(errors="replace").split()) or "it gave no reason"
-    hint = ""
-    if "allow_other" in said:
-        hint = "; write user_allow_other into /etc/fuse.conf or mount without allow_other"
-    elif DEVICE in said:
-        hint = f"; allow all users to open it with: sudo chmod 666 {DEVICE}"
-    elif "ermission denied" in said or "not permitted" in said:
-        hint = _confined(path)
-    elif action == "unmount":
-        hint = "; if another user has mounted it, use sudo"
-    return f"{FUSERMOUNT} could not {action} {path} ({said[:200]}){hint}"
-
-
-def _confined(path: str) -> str:
-    """The next step when fusermount3 itself is refused. Ubuntu's AppArmor profile (since 24.10) lets it mount below
-    some directories only, and the only message of fusermount3 is "Permission denied"."""
-    allowed = [os.path.expanduser("~"), "/mnt", "/media", "/tmp", os.environ.get("XDG_RUNTIME_DIR")]
-    if any(top and PurePath(path).is_relative_to(top) for top in allowed):
-        return f"; check that you own {path} and may write to it, or mount as root"
-    return (
-        f"; AppArmor may confine {FUSERMOUNT} to your home directory, /mnt, /media, /tmp and $XDG_RUNTIME_DIR: choose "
-        "a mountpoint there, or mount as root"
-    )
-
-
 # --- unmounting ----------------------------------------------------------------------------------------------------
 
 
@@ -443,7 +406,7 @@ def unmount(path: str, *, lazy: bool) -> None:
         if done.returncode and mounted_at(path) is not None:
             if os.strerror(errno.EBUSY).encode() in done.stderr:
                 raise _in_use(path)
-            raise MountError(_fusermount_refusal("unmount", path, done.stderr))
+            raise MountError(obstacles.unmount_refusal(path, done.stderr))
         return
     if _libc.umount2(os.fsencode(path), _MNT_DETACH if lazy else 0) == 0:
         return

@@ -89,7 +89,7 @@ def _wait_mounted(process: ProcessId, socket: str, mountpoint: Path, log: Path, 
             if processes.was_killed(process):
                 raise StartKilled(
                     f"{mountpoint} is not mounted: its process {process.pid} was killed; `corral cman history` shows "
-                    "whether corrald has evicted it, and why"
+                    f"whether corrald has evicted it, and why{processes.before_kill(log)}"
                 )
             raise ClusterError(f"{mountpoint} is not mounted: {processes.last_line(log)}")
         now = time.monotonic()

@@ -262,6 +262,8 @@ class Guardian:
                 await asyncio.sleep(2 * LOOK_S)
             else:
                 writer.close()
+                if self._waiting.error == NO_CORRALD:
+                    self._show(error="")
                 return
 
     # --- successors --------------------------------------------------------------------------------------------------
@@ -294,9 +296,11 @@ class Guardian:
         return False
 
     def _why_ended(self, process: "subprocess.Popen[bytes]") -> str:
+        own_log = procfs.own_log()
         if process.returncode is None or process.returncode < 0:
-            return f"its process {process.pid} was killed"
-        last = processes.last_line(Path(procfs.own_log())) if procfs.own_log() else "see the log of the mount"
+            last = processes.before_kill(Path(own_log)) if own_log else ""
+            return succession.failed(f"its process {process.pid} was killed{last}").reason
+        last = processes.last_line(Path(own_log)) if own_log else "see the log of the mount"
         return succession.failed(f"its process has ended with status {process.returncode}: {last}").reason
 
 

@@ -270,28 +270,32 @@ async def _mount(
     world: RealWorld, native: AnyMount, cluster: InCluster | None, device: str, mountpoint: str, options: MountOptions
 ) -> Mount:
     """Opens the filesystem, and mounts it or takes a mount point over."""
+    is_open = False
 
     async def make(notifier: Notifier) -> Filesystem:
+        nonlocal is_open
         try:
-            return await native.open(notifier)
+            filesystem = await native.open(notifier)
         except ClusterError as error:
             raise ClusterError(f"{device} cannot be mounted: {error}") from None
+        is_open = True
+        return filesystem
 
-    if cluster is None or cluster.succession is None:
-        may_reply = None if cluster is None else cluster.participant.may_act
-        mounted = await mount(
-            make, mountpoint, fuse_options(device, options), may_reply=may_reply, polling=world.polling
-        )
-        mounted.session.ledger.words[SERVER] = os.getpid()
-        return mounted
-    assert isinstance(native, NativeMount)
-    notifier = KernelNotifier(asyncio.get_running_loop())
-    await make(notifier)
     try:
+        if cluster is None or cluster.succession is None:
+            may_reply = None if cluster is None else cluster.participant.may_act
+            mounted = await mount(
+                make, mountpoint, fuse_options(device, options), may_reply=may_reply, polling=world.polling
+            )
+            mounted.session.ledger.words[SERVER] = os.getpid()
+            return mounted
+        assert isinstance(native, NativeMount)
+        notifier = KernelNotifier(asyncio.get_running_loop())
+        await make(notifier)
         return await cluster.succession.take_over(world, native, notifier, cluster.participant.may_act)
     except (ClusterError, asyncio.CancelledError):
-        if not world.has_failed:
-            await native.close()  # Otherwise the other mounts would have to recover this one.
+        if is_open and cluster is not None and not world.has_failed:
+            await native.close()  # Otherwise corrald would kill this process, and the other mounts would recover it.
         raise
 
 

@@ -193,12 +193,20 @@ def kill(processes: Iterable[ProcessId]) -> None:
 
 def last_line(path: Path) -> str:
     """The last message that a process logged."""
+    return _last_line(path) or f"see {path}"
+
+
+def before_kill(path: Path) -> str:
+    """Returns a clause with the last message in the log of a killed process, or "". It need not be the cause."""
+    line = _last_line(path)
+    return line and f"; the last line of its log, which may be older, is: {line}"
+
+
+def _last_line(path: Path) -> str:
     try:
         with path.open("rb") as log:
             log.seek(max(0, log.seek(0, os.SEEK_END) - TAIL))
             lines = [line for line in log.read(TAIL).decode(errors="replace").splitlines() if line.strip()]
     except OSError:
-        return f"see {path}"
-    if not lines:
-        return f"see {path}"
-    return TIME.sub("", lines[-1].strip()).removeprefix("corral: ").removeprefix("corrald: ")
+        return ""
+    return TIME.sub("", lines[-1].strip()).removeprefix("corral: ").removeprefix("corrald: ") if lines else ""

@@ -22,8 +22,9 @@ import pytest
 import uvloop
 
 from corral.fuse.mount import Mount, mount
-from corral.fuse.mounting import FUSERMOUNT, MountError, Options, is_dead, open_and_mount, unmount
+from corral.fuse.mounting import MountError, Options, is_dead, open_and_mount, unmount
 from corral.fuse.mounttable import mounted_at
+from corral.fuse.obstacles import FUSERMOUNT
 from corral.fuse.session import Withdrawn
 from tests.integration.fuse_support import Server, ended, mountpoint_in, needs_fuse, python, serve
 from tests.support.models.memfs import MemoryFilesystem

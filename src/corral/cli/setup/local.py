@@ -1,7 +1,7 @@
 """The commands `corral up` and `down` manage a whole cluster on this machine, for first steps and tests."""
 
 import os
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from pathlib import Path
 
 import click
@@ -21,8 +21,10 @@ from corral.cli.target import (
     pass_target,
 )
 from corral.config.schema import ClusterConfig, read_fencing
+from corral.fuse.mounting import why_not_here
 from corral.localcluster.cluster import LocalCluster
 from corral.localcluster.layout import Layout, make
+from corral.mount import processes
 
 
 def existing(directory: Path) -> LocalCluster:
@@ -87,6 +89,8 @@ def up(
     layout = Layout(directory.absolute())
     named = shell_word(str(directory))
     source = click.get_current_context().get_parameter_source
+    if mount:
+        _require_fuse(layout.root)
     if layout.config.exists():
         config = _local_config(layout)
         if fence is not None or assignments:
@@ -135,6 +139,17 @@ def up(
         )
         raise SystemExit(130) from None
     print_lines(f"cluster {config.name} of {count(nodes, 'node')} is up; try: corral status --dir {named}")
+
+
+def _require_fuse(directory: Path) -> None:
+    """Tries to mount in the directory of a cluster, or in its nearest parent that exists."""
+    with suppress(OSError):  # The later steps report a directory that cannot be written.
+        place = next(each for each in (directory, *directory.parents) if each.is_dir())
+        # Another `up` must not find the trial in a directory that has to be empty.
+        with processes.alone(place) if place == directory else nullcontext():
+            why = why_not_here(place)
+        if why:
+            raise ClusterError(f"nothing was started, because --mount cannot work here: {why}")
 
 
 def _report_unused_options(layout: Layout, config: ClusterConfig, size: int, detect: float, over: str) -> None:

@@ -12,7 +12,9 @@ from typing import Final, Protocol, final
 from corral.base.ids import NodeId
 from corral.base.world import ProcessId
 from corral.fuse.mounting import why_not_here
+from corral.fuse.obstacles import CHOOSE
 from corral.localcluster.cluster import LocalCluster
+from corral.localcluster.mounts import Mounts
 from corral.mount import images
 
 NO_FUSE_OPTION: Final = "--no-fuse"
@@ -57,7 +59,7 @@ class Mounted:
         self._cluster.mount_all(size)
 
     def join(self, node: NodeId) -> None:
-        self._cluster.mounts.mount(node)
+        Mounts(self._cluster.layout).mount(node)  # It is silent, because it would report the kill as a failure.
 
     def leave(self, node: NodeId) -> None:
         self._cluster.mounts.unmount(node)
@@ -104,13 +106,16 @@ class Library:
         return applications
 
 
+def why_no_mounts(directory: Path) -> str:
+    """Returns the reason why a demo cannot mount in its directory, or ""."""
+    return why_not_here(directory).replace(CHOOSE, "set TMPDIR to a directory")
+
+
 def choose_reach(
     cluster: LocalCluster, directory: Path, tell: Callable[[str], None], row: Callable[[str, str], None], *, fuse: bool
 ) -> Reach:
     """Uses the kernel's FUSE if it works here; otherwise reports the reason."""
-    trial = directory / "trial"
-    trial.mkdir()
-    why = why_not_here(str(trial)) if fuse else f"{NO_FUSE_OPTION} was given"
+    why = why_no_mounts(directory) if fuse else f"{NO_FUSE_OPTION} was given"
     if not why:
         return Mounted(cluster)
     tell(f"      without FUSE ({why}): applications reach the files through corral's library")

@@ -26,7 +26,6 @@ from corral.base.errors import ClusterError
 from corral.base.ids import NodeId
 from corral.base.time import SECOND
 from corral.config.schema import TCP
-from corral.fuse.mounting import why_not_here
 from corral.ipc import log
 from corral.ipc.answers import MEMBERSHIP
 from corral.localcluster.cluster import LocalCluster
@@ -39,7 +38,7 @@ from corral.localcluster.demo.ha.replicas import ReplicaDemo
 from corral.localcluster.demo.ha.snapshots import GuestDemo, SnapshotDemo
 from corral.localcluster.demo.ha.steps import HaDemo
 from corral.localcluster.demo.messages import Talkers
-from corral.localcluster.demo.reach import NO_FUSE_OPTION, Reach, choose_reach
+from corral.localcluster.demo.reach import NO_FUSE_OPTION, Reach, choose_reach, why_no_mounts
 from corral.localcluster.demo.vm.hosts import LocalHosts
 from corral.localcluster.demo.vm.steps import VmDemo
 from corral.localcluster.layout import Layout, make
@@ -113,7 +112,7 @@ class Demo:
         self._step(1, "start three daemons that form a cluster" + self._below())
         config = make(self.layout, NODES, over=self._over, transport=self._transport, assignments=self._assignments)
         self._work_seconds = max(self._work_seconds, WORK_DETECTS * config.detect_ns / SECOND)
-        cluster = self._cluster = LocalCluster(self.layout, config, self._tell)
+        cluster = self._cluster = LocalCluster(self.layout, config, lambda line: self._tell(f"      {line}"))
         if self._lockproto:
             self._choose_lock_manager()
         self._reach = choose_reach(cluster, self._directory, self._tell, self._row, fuse=self._fuse)
@@ -137,9 +136,7 @@ class Demo:
         return membership + ("" if self._transport == TCP else f" with the transport {self._transport}")
 
     def _choose_lock_manager(self) -> None:
-        trial = self._directory / "lockproto-trial"
-        trial.mkdir()
-        if why := why_not_here(str(trial)):
+        if why := why_no_mounts(self._directory):
             raise Failed(f"--lockproto needs mounts, and FUSE does not work here: {why}")
         self.layout.lockproto.write_text(f"{self._lockproto}\n")
         self._row("lock manager of the mounts", self._lockproto)

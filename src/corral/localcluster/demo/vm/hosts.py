@@ -6,9 +6,9 @@ from pathlib import Path
 from typing import Final, Protocol, final
 
 from corral.base.ids import NodeId
-from corral.fuse.mounting import why_not_here
 from corral.localcluster.cluster import LocalCluster
 from corral.localcluster.demo.checks import Failed
+from corral.localcluster.demo.reach import why_no_mounts
 from corral.localcluster.demo.vm.qemu import Qemu
 from corral.localcluster.layout import Layout, make
 
@@ -54,9 +54,7 @@ class LocalHosts:
         self._cluster: LocalCluster
 
     def start(self) -> None:
-        trial = self._directory / "trial"
-        trial.mkdir()
-        if why := why_not_here(str(trial)):
+        if why := why_no_mounts(self._directory):
             raise Failed(f"a virtual machine needs a mount, and FUSE does not work here: {why}")
         config = make(self._layout, NODES, detect=DETECT_SECONDS, over=self._over)
         self._cluster = LocalCluster(self._layout, config, self._tell)

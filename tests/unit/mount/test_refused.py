@@ -1,0 +1,30 @@
+"""A mount that is refused after it has joined its groups leaves them, so that corrald need not kill it."""
+
+import asyncio
+from types import SimpleNamespace
+from unittest.mock import AsyncMock
+
+import pytest
+
+from corral.base.errors import ClusterError
+from corral.fuse import mount as fusemount
+from corral.fuse.mounting import MountError
+from corral.mount import process
+from corral.mount.options import MountOptions
+
+
+@pytest.mark.parametrize(
+    ("opens", "has_failed", "leaves"), [(True, False, True), (True, True, False), (False, False, False)]
+)
+def test_a_refused_mount_leaves_in_good_order(tmp_path, monkeypatch, opens, has_failed, leaves):
+    def refuse(_path, _options):
+        raise MountError("refused")
+
+    monkeypatch.setattr(fusemount, "open_and_mount", refuse)
+    native = AsyncMock()
+    native.open.side_effect = None if opens else ClusterError("refused")
+    world = SimpleNamespace(has_failed=has_failed, polling=None)
+    cluster = process.InCluster(SimpleNamespace(may_act=lambda: True), "socket", None)
+    with pytest.raises(ClusterError, match="refused"):
+        asyncio.run(process._mount(world, native, cluster, "disk", str(tmp_path), MountOptions()))
+    assert native.close.await_count == leaves
