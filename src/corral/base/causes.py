@@ -405,7 +405,7 @@ class OtherVote(WaitCause, frozen=True, tag="second_vote"):
 
 class GuardPending(WaitCause, frozen=True, tag="lease_guard"):
     def phrase(self, label: Label = str) -> str:
-        return "every member to pass its lease guard"
+        return "the safety delay after a change of members"
 
 
 class NoLease(WaitCause, frozen=True, tag="no_lease"):

@@ -7,6 +7,7 @@ Every wait has a bound and reports its cause.
 import asyncio
 import contextlib
 import os
+import shutil
 import signal
 import sys
 import time
@@ -195,6 +196,12 @@ class LocalCluster:
             processes.end([corrald], grace=4 * self.config.recover_ns / 1e9)
             self.require_ended(node, corrald)
         self._sweep(node)
+        self._refuse_left([node])
+
+    def _refuse_left(self, nodes: Iterable[NodeId]) -> None:
+        """Raises ClusterError with each mount of these nodes that is still in the table of mounts."""
+        if left := [why for node in nodes for mounts in self.mounts_of(node) if (why := mounts.why_left(node))]:
+            refuse([*self.mounts.lost, *left])
 
     def require_ended(self, node: NodeId, killed: ProcessId) -> None:
         """Waits for all threads of a corrald that has died or was killed. Raises ClusterError if one stays."""
@@ -341,9 +348,19 @@ class LocalCluster:
                 images.mkfs(
                     self.layout.disk, size, cluster=self.config.name, name="home", journals=journals, tell=self.progress
                 )
+        self._warn_of_space()
         for entry in self.config.nodes:
             if not entry.witness and not entry.standby:
                 self.mounts.mount(entry.id)
+
+    def _warn_of_space(self) -> None:
+        """The image is sparse, so it gets its blocks only when programs write."""
+        image, free = self.layout.disk.stat(), shutil.disk_usage(self.layout.disk).free
+        if (needed := image.st_size - image.st_blocks * 512) > free:
+            self.progress(
+                f"warning: {self.layout.disk} can grow by {needed >> 20} MiB, but only {free >> 20} MiB are free. "
+                "All mounts fail when that space is used up; make room, or use a new --dir with a smaller --size"
+            )
 
     def fsck(self) -> str:
         """Checks the unmounted image and returns the result in one line. Raises ClusterError when there is a
@@ -357,7 +374,7 @@ class LocalCluster:
         return repairs.summary(report)
 
     def down(self) -> None:
-        """Unmounts, leaves cleanly where possible, and ends every process."""
+        """Unmounts, leaves cleanly where possible, and ends every process. Raises ClusterError if a mount stays."""
         for node in self._every_node:
             self.resume(node)
             for process in self.participants(node):
@@ -370,6 +387,7 @@ class LocalCluster:
             self._sweep(node)
         if self._underlay is not None:
             self._underlay.stop()
+        self._refuse_left(self._every_node)
 
     def _leave_in_turn(self) -> None:
         """Ends every corrald. The nodes leave one after the other, so that as many as possible leave in good order

@@ -13,8 +13,8 @@ from corral.base.ids import NodeId
 from corral.base.text import shell_word
 from corral.base.world import ProcessId
 from corral.config.datastores import DatastoreConfig
-from corral.fuse.mounting import abort_and_detach, abort_connection, is_dead
-from corral.fuse.mounttable import MountEntry, mounted_at
+from corral.fuse.mounting import MountError, abort_and_detach, abort_connection, is_dead, unmount
+from corral.fuse.mounttable import SUBTYPE, MountEntry, mounted_at
 from corral.fuse.restart.waiting import waiting_of
 from corral.fuse.users import named, users_of
 from corral.ipc.restart import WaitKind
@@ -189,6 +189,17 @@ class Mounts:
         mounted = self._dead(node)
         if mounted is not None:
             abort_and_detach(mounted)
+
+    def why_left(self, node: NodeId) -> str:
+        """Detaches a mount of the node that is still in the table of mounts. Returns a sentence if it stays there."""
+        path = str(self.place(node))
+        if (mounted := mounted_at(path)) is None or mounted.type != SUBTYPE:
+            return ""
+        try:
+            unmount(path, lazy=True)
+        except MountError as error:
+            return f"{path} is still mounted: {error}"
+        return f"{path} is still mounted; repeat the command" if self.is_mounted(node) else ""
 
     def release_dead(self, node: NodeId) -> None:
         """Returns an error to requests that still wait in a mount whose process is gone. The mount stays until another

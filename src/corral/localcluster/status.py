@@ -3,26 +3,32 @@ others. The processes and mounts are found on this machine."""
 
 import asyncio
 from collections.abc import Collection
+from pathlib import Path
 from typing import Any, NamedTuple
 
 from corral.base.errors import ClusterError, NoAnswer
 from corral.base.ids import NodeId
 from corral.base.text import shell_word
 from corral.config.schema import ClusterConfig
+from corral.fuse import mounttable
+from corral.fuse.mounting import is_dead
 from corral.ipc.answers import NO_ANSWER, NO_LINK, NodeState, plain
+from corral.ipc.condition import MountCondition, MountState
 from corral.localcluster.layout import Layout
 from corral.localcluster.mounts import Mounts
 from corral.monitor.health import unreachable, verdict_of
+from corral.monitor.ownmounts import waiting_for
 from corral.monitor.snapshot import NotKnown, Snapshot, snapshot_at
 from corral.monitor.status import describe_waits, mounts_in, remedy_for
 
 
 class LocalStatus(NamedTuple):
     """The status of a local cluster. `snapshot` has the view of a node in the best state, and is None if no node
-    answers."""
+    answers. `without_corrald` has the mounts of the nodes that do not run, or None where their state is not known."""
 
     snapshot: Snapshot | None
     document: dict[str, Any]
+    without_corrald: dict[NodeId, tuple[MountCondition, ...] | None]
 
 
 def local_status(layout: Layout, config: ClusterConfig, mounts: Mounts, running: Collection[NodeId]) -> LocalStatus:
@@ -41,7 +47,21 @@ def local_status(layout: Layout, config: ClusterConfig, mounts: Mounts, running:
         verdict = unreachable("", "no node answers", str(layout.root))
     nodes = {str(node): _entry(layout, mounts, node, state, running=node in running) for node, state in states.items()}
     document = {"cluster": config.name, "directory": str(layout.root), "nodes": nodes, "health": plain(verdict)}
-    return LocalStatus(snapshot, document)
+    stopped = {node: _mounts_left(layout, node) for node in states if node not in running}
+    return LocalStatus(snapshot, document, stopped)
+
+
+def _mounts_left(layout: Layout, node: NodeId) -> tuple[MountCondition, ...] | None:
+    """Finds the mounts of a node without corrald in the table of mounts. Returns None if a process still serves one."""
+    files = layout.node(node)
+    root = files.root.resolve()
+    found = {mount.mountpoint: mount for _, mount in waiting_for(str(files.socket))}
+    for each in mounttable.mounts():
+        if each.type == mounttable.SUBTYPE and Path(each.path).parent == root and each.path not in found:
+            if not is_dead(each.path):
+                return None
+            found[each.path] = MountCondition(state=MountState.DEAD, mountpoint=each.path, device=each.source)
+    return tuple(found.values())
 
 
 async def _ask(layout: Layout, nodes: Collection[NodeId]) -> dict[NodeId, Snapshot | NotKnown]:

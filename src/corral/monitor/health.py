@@ -103,8 +103,8 @@ def verdict_of(snapshot: Snapshot, thresholds: Thresholds = DEFAULTS) -> Verdict
     mountpoints = {node: _mountpoints(state) for node, state in snapshot.known.items()}
     keep = [node for node, state in snapshot.known.items() if state.restarts]
     site = Site(snapshot.names, snapshot.asked, installations, local, mountpoints, _needed(snapshot), keep_mounts=keep)
-    sentences = tuple(last.cause(site, CLUSTER) for _, last in scrubs)
-    of_trims = tuple(last.cause(site, CLUSTER) for _, last in trims)
+    sentences = tuple(last.note(site) for _, last in scrubs)
+    of_trims = tuple(last.note(site) for _, last in trims)
     maintenance, losses = tuple(_maintenance(snapshot, site)), tuple(_losses(snapshot, site))
     return replace(_verdict(failed, site), maintenance=maintenance, scrubs=sentences, losses=losses, trims=of_trims)
 

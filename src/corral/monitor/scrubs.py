@@ -50,6 +50,11 @@ class LastScrub(HealthFinding, frozen=True):
         found = ", ".join(count(number, f"{name} block") for name, number in counts.items() if number)
         return f"the last scrub of filesystem {self.filesystem} has ended {ago(age)}, with {found or 'no finding'}"
 
+    def note(self, site: Site) -> str:
+        """Returns the sentence that follows the checks."""
+        step = "; root can check its metadata with `corral gfs scrub MOUNTPOINT`"
+        return self.cause(site, self.seen_by) + step * (self.age_seconds is None)
+
     def next_step(self, site: Site, node: NodeId) -> NextStep:
         text = "see `systemctl status corral-scrub.timer corral-scrub`, and scrub it now"
         if self.result.bad_blocks:

@@ -35,6 +35,11 @@ class LastTrim(HealthFinding, frozen=True):
             return f"{subject} was turned on {ago(self.age_seconds)}, and none has ended yet"
         return f"{subject} is on, and the last one has ended {ago(self.age_seconds)}"
 
+    def note(self, site: Site) -> str:
+        """Returns the sentence that follows the checks."""
+        step = "; only a datastore on a thin LUN needs it, see `corral datastore trim --help`"
+        return self.cause(site, self.seen_by) + step * (not self.state.since and not self.state.error)
+
     def next_step(self, site: Site, node: NodeId) -> NextStep:
         first = "remove the cause" if self.state.error else "see `systemctl status corral-scrub.timer`"
         text = f"turn it off with `corral datastore trim {self.filesystem} off`, or {first} and begin it now"

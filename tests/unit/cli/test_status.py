@@ -13,7 +13,7 @@ from corral.cli.main import main
 from corral.cli.monitor import status as nodestatus
 from corral.fuse.mounttable import MountEntry
 from corral.ipc.answers import NO_ANSWER, DiskWait, LongLockWait, ParticipantState
-from corral.ipc.condition import MountCondition, MountState, NodeCondition
+from corral.ipc.condition import MountCondition, MountState, NodeCondition, ScrubResult, TrimState
 from corral.monitor import ownmounts, snapshot
 from corral.monitor.snapshot import NotKnown, Snapshot
 from tests.support.states import membership, node_state
@@ -69,7 +69,7 @@ def test_a_mount_with_the_option_discard_or_another_lock_manager_is_marked(statu
 def test_each_mount_shows_the_command_that_makes_its_changes_durable(status):
     _, lines, document = status(*(mounted(n, sync=each) for n, each in enumerate(("fsync", "syncfs", "always"), 1)))
     shown = [line.partition("/dev/sdb ")[2] for line in lines if "3.0G" in line]
-    assert shown == ["sync /srv/data", "sync", "each change"]
+    assert shown == ["sync /srv/data", "sync", "none is needed"]
     assert [node["mounts"][0]["sync"] for node in document["nodes"]] == ["fsync", "syncfs", "always"]
 
 
@@ -136,3 +136,12 @@ def test_the_mounts_of_an_older_corrald_come_from_the_mount_table(status, monkey
     _, lines, document = status(node_state(1), node_state(2), node_state(3))
     assert document["mounts"] == [{"path": "/srv/data", "device": "/dev/sdb", "served": False}]
     assert {"1 dead - /srv/data /dev/sdb", "2 not known"} <= set(lines)
+
+
+def test_the_notes_on_trim_and_scrub_are_left_to_health(status):
+    mount = MountCondition(
+        state=MountState.MOUNTED, mountpoint="/srv/data", filesystem="home", scrub=ScrubResult(), trim=TrimState()
+    )
+    _, lines, document = status(node_state(1, condition=NodeCondition(mounts=(mount,))), mounted(2), mounted(3))
+    assert lines[-1] == "HEALTH_OK"
+    assert len(document["health"]["scrubs"]) == len(document["health"]["trims"]) == 1

@@ -349,7 +349,7 @@ def test_an_absent_node_is_named_with_its_address_and_the_cause_of_its_link(abse
 @pytest.mark.parametrize(
     ("state", "words"),
     [
-        (TrimState(), "is off"),
+        (TrimState(), "is off; only a datastore on a thin LUN needs it, see `corral datastore trim --help`"),
         (TrimState(error="no discard"), "is off: no discard"),
         (TrimState(NOW), "was turned on 1 minute ago, and none has ended yet"),
         (TrimState(1, NOW - 7200), "is on, and the last one has ended 2 hours ago"),
@@ -362,7 +362,8 @@ def test_the_nightly_trim_is_shown(state, words):
 
 def test_the_last_scrub_is_shown_and_a_new_filesystem_is_healthy():
     never = verdict_of(mounted(scrub=ScrubResult(), since=NOW - 86400))
-    assert never.lines() == ["HEALTH_OK", "[scrub] filesystem data was never scrubbed"]
+    step = "root can check its metadata with `corral gfs scrub MOUNTPOINT`"
+    assert never.lines() == ["HEALTH_OK", f"[scrub] filesystem data was never scrubbed; {step}"]
     assert verdict_of(mounted(scrub=ScrubResult(NOW - 3 * 86400))).lines()[1:] == [
         "[scrub] the last scrub of filesystem data has ended 3 days ago, with no finding"
     ]

@@ -98,7 +98,7 @@ def test_a_node_without_a_quorum_reports_what_is_missing():
 @pytest.mark.parametrize(
     ("fence", "logged"),
     [
-        (None, "every member to pass its lease guard"),
+        (None, "the safety delay after a change of members"),
         (causes.FenceElsewhere(3, 1, "power"), "node 1 to fence node 3 by power"),
         (causes.FenceDelay(3, True, 6), "a fence: node 3 failed; it is fenced in 6.0 s unless it joins clean before"),
     ],

@@ -5,6 +5,7 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any
 
 import click
+from msgspec.structs import replace
 
 from corral.api.cman import FILESYSTEM_PREFIX
 from corral.base.errors import ClusterError
@@ -85,7 +86,8 @@ def _print_local(found: "LocalStatus") -> None:
             print_lines(*waiting_lines(str(LocalNode.of(document["directory"], number).socket)))
     if snapshot is not None:
         print_lines(*vote_lines(snapshot.membership))
-        _print_details(snapshot, {node: mounts_in(state) for node, state in snapshot.nodes.items()})
+        reported = {node: mounts_in(state) for node, state in snapshot.nodes.items()}
+        _print_details(snapshot, {**reported, **found.without_corrald})
 
 
 def _show(socket: str, *, as_json: bool) -> None:
@@ -165,19 +167,19 @@ def _print_details(snapshot: Snapshot, mounted: dict[NodeId, tuple[MountConditio
             state += f" ({name})" if (name := lock_manager_in(each.options)) else ""
             state += f" ({each.freeze.state})" if each.freeze else ""
             state += f" (keeps locks of node {', '.join(map(str, each.kept_for))})" if each.kept_for else ""
-            rows.append((names.label(node), state, _space(each), each.mountpoint, each.device, _durable_after(each)))
+            rows.append((names.label(node), state, _space(each), each.mountpoint, each.device, _command_to_sync(each)))
     if any(mounted.values()) or any(group.name.startswith(FILESYSTEM_PREFIX) for group in snapshot.groups):
         print_lines("")
-        print_table("", ("node", "mount", "free", "mountpoint", "device", "durable after"), rows)
+        print_table("", ("node", "mount", "free", "mountpoint", "device", "command to sync"), rows)
     if waits := wait_lines(snapshot):
         print_lines("", *waits)
-    print_lines("", *verdict_of(snapshot).lines())
+    print_lines("", *replace(verdict_of(snapshot), trims=(), scrubs=()).lines())  # `corral health` has these notes.
 
 
-def _durable_after(mount: MountCondition) -> str:
+def _command_to_sync(mount: MountCondition) -> str:
     """Returns the command that makes all changes of a mount durable, or "" if that is not known."""
     commands: dict[str, str] = {
-        SyncKind.ALWAYS: "each change", SyncKind.SYNCFS: "sync", SyncKind.FSYNC: f"sync {mount.mountpoint}"
+        SyncKind.ALWAYS: "none is needed", SyncKind.SYNCFS: "sync", SyncKind.FSYNC: f"sync {mount.mountpoint}"
     }  # fmt: skip
     return commands.get(mount.sync, "")
 
