@@ -26,7 +26,7 @@ import msgspec
 
 from corral.base.errors import ClusterError
 from corral.base.text import shell_word
-from corral.fuse import obstacles
+from corral.fuse import obstacles, statx
 from corral.fuse.control import open_control, write_control
 from corral.fuse.mounttable import SUBTYPE, MountEntry, absolute, is_mounted, mounted_at, mounts
 from corral.fuse.negotiation import FuseLimits
@@ -38,6 +38,7 @@ T = TypeVar("T")
 SELINUX: Final = "/sys/fs/selinux/enforce"
 FUSERMOUNT_TIMEOUT_S: Final = 10.0
 PROBE_S: Final = 1.0
+ROOT_TRIES: Final = 10
 
 _MS_RDONLY: Final = 1
 _MS_NOSUID: Final = 2
@@ -184,6 +185,22 @@ def open_and_mount(path: str, options: Options) -> int:
     if dead:
         unmount(path, lazy=True)
     return _mount_as_user(path, options)
+
+
+def learn_root(path: str) -> None:
+    """Makes the kernel learn the mode and the owner of the root directory of a new mount. It waits at most PROBE_S.
+
+    Until then the kernel assumes mode 000. It drops a reply that an invalidation has overtaken, and checks permissions
+    with the attributes that it has. So the first call of a user could fail with EACCES while another node writes."""
+
+    def ask() -> None:
+        for _ in range(ROOT_TRIES):
+            os.stat(path)
+            if (known := statx.cached(os.fsencode(path))) is None or stat.S_IMODE(known[statx.MODE]):
+                return
+
+    with contextlib.suppress(OSError):  # This includes TimeoutError.
+        _in_time(ask)
 
 
 def why_not_here(directory: Path) -> str:

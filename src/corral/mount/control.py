@@ -15,7 +15,7 @@ from corral.base.causes import HELD, Unknown, WaitCause, unpacked
 from corral.base.errors import ClusterError
 from corral.base.text import shell_word
 from corral.base.world import ProcessId
-from corral.fuse.mounting import is_dead
+from corral.fuse.mounting import is_dead, learn_root
 from corral.fuse.mounttable import SUBTYPE, is_mounted, mounted_at, namespaces_with
 from corral.fuse.restart.waiting import waits_at
 from corral.ipc.answers import MEMBERSHIP
@@ -78,6 +78,7 @@ def start_mount(
         except BaseException:
             processes.end([process])  # otherwise it would be mounted later, although this call has failed
             raise
+    learn_root(str(mountpoint))
 
 
 def _wait_mounted(process: ProcessId, socket: str, mountpoint: Path, log: Path, progress: Progress) -> None:

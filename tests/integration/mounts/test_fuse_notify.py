@@ -19,6 +19,7 @@ from typing import Any, TypeVar
 import pytest
 
 from corral.api.gfs import ROOT
+from corral.fuse import mounting, statx
 from corral.fuse.coherence import sizes
 from corral.fuse.mount import Mount
 from tests.integration.fuse_support import (
@@ -763,6 +764,26 @@ def test_the_judge_sees_stale_reads_when_nothing_is_invalidated(mountpoint: Path
     serve(mountpoint, story, attr_valid_ns=MINUTE, entry_valid_ns=MINUTE)
 
 
+@needs_statx
+def test_the_kernel_learns_the_mode_of_the_root_also_if_the_first_reply_is_overtaken(
+    mountpoint: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(mounting, "PROBE_S", 60)
+
+    async def story(mounted: Mount, filesystem: MemoryFilesystem) -> None:
+        filesystem.gate("getattr")
+        learning = asyncio.ensure_future(call(mounting.learn_root, str(mountpoint)))
+        await filesystem.arrived["getattr"].wait()
+        await mounted.session.notifier.invalidate_inode(1)
+        filesystem.open_gate("getattr")
+        await learning
+        assert filesystem.hits["getattr"] == 2
+        assert (known := statx.cached(bytes(mountpoint))) is not None
+        assert known[statx.MODE] == 0o40755
+
+    serve(mountpoint, story)
+
+
 CHURN = """
 import os, sys
 directory = sys.argv[1]
@@ -782,7 +803,7 @@ def test_notifications_and_requests_of_the_same_files_do_not_deadlock(mountpoint
 
     async def story(mounted: Mount, filesystem: MemoryFilesystem) -> None:
         notifier = mounted.session.notifier
-        await call(os.stat, mountpoint)  # Until the kernel has taken the mode of this directory, only root may use it.
+        await call(mounting.learn_root, str(mountpoint))
         clients = [await python(CHURN, mountpoint, number) for number in range(3)]
 
         async def disturb(number: int) -> None:
