@@ -103,7 +103,8 @@ def unmount_refusal(path: str, output: bytes) -> str:
 
 
 def _one_line(output: bytes) -> str:
-    return " ".join(output.decode(errors="replace").split()).removeprefix(f"{FUSERMOUNT}: ") or "it gave no reason"
+    words = [word for word in output.decode(errors="replace").split() if not word.endswith(f"{FUSERMOUNT}:")]
+    return " ".join(words) or "it gave no reason"
 
 
 def _number_in(said: str) -> int:
@@ -119,7 +120,7 @@ def _mount_step(path: str, said: str) -> str:
         below = mount_of(path, mounts())
         return (
             f": an ordinary user may not mount on a directory of {below.type if below else 'this filesystem'}; "
-            f"{CHOOSE} on a filesystem of Linux (in WSL: in your home directory, and not below /mnt)"
+            f"{CHOOSE} on another filesystem, such as ext4 (in WSL: in your home directory, and not below /mnt)"
         )
     if "mount failed" not in said:
         return f"; check that you own {path} and may write to it, or mount as root"

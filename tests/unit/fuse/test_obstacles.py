@@ -30,7 +30,7 @@ def machine(monkeypatch, tmp_path):
         monkeypatch.setattr(os, "uname", lambda: SimpleNamespace(release=release))
         monkeypatch.setattr(obstacles, "own_limits", lambda: Limits(**limits))
         monkeypatch.setattr(obstacles, "mounts", lambda: [MountEntry(9, "/", "9p", "drvfs")])
-        monkeypatch.setenv("HOME", "/home/user")
+        monkeypatch.setenv("HOME", "/srv/user")
 
     return arrange
 
@@ -61,7 +61,7 @@ def test_a_refusal_of_fusermount_names_its_cause(machine, said, facts, words):
 
 def test_a_place_that_apparmor_allows_is_not_blamed(machine):
     machine()
-    assert obstacles.mount_refusal("/home/user/data", DENIED.encode()).endswith("look for a denial with: sudo dmesg")
+    assert obstacles.mount_refusal("/srv/user/data", DENIED.encode()).endswith("look for a denial with: sudo dmesg")
 
 
 @pytest.mark.parametrize(

@@ -170,7 +170,7 @@ class Demo:
         began = time.monotonic()
         self._run(1, "copy", str(self._source), "tree")
         took = time.monotonic() - began
-        self._row("copied in", f"{took:.1f} s, {tree.files / took:.0f} files/s, {tree.size / took / 1e6:.0f} MB/s")
+        self._row("copied in", f"{took:.1f} s, {tree.files / took:.0f} files/s, {tree.size / took / 1e6:.1f} MB/s")
         applications.result(follower, "the reader on node 2", JOB_SECONDS)
         for node in (2, 3):
             self._compare(node, f"compared through node {node}")
