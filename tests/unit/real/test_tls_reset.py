@@ -2,6 +2,7 @@
 
 import asyncio
 import gc
+import os
 import select
 import socket
 import ssl
@@ -15,6 +16,7 @@ from corral.real.turn import Turn
 
 
 def test_a_socket_that_was_reset_is_closed_with_the_error():
+    """The reset may come after any look at the socket. Newer versions of Python close the socket themselves."""
     with socket.create_server(("127.0.0.1", 0)) as server:
         sock = socket.create_connection(server.getsockname())
         with server.accept()[0] as peer:
@@ -36,5 +38,6 @@ def test_a_socket_that_was_reset_is_closed_with_the_error():
     number = sock.fileno()
     with pytest.raises(ConnectionResetError):
         asyncio.run(connect())
+    assert not os.path.lexists(f"/proc/self/fd/{number}")
     gc.collect()
-    assert closed == [number]
+    assert closed in ([number], [])

@@ -6,11 +6,10 @@ the time (`python -m bench.echo`).
 """
 
 import asyncio
-import os
 import ssl
+import traceback
 from collections import deque
 from collections.abc import Callable
-from errno import ECONNRESET
 from socket import MSG_PEEK, socket
 from typing import Any, Final, cast, final
 
@@ -31,11 +30,13 @@ async def connect_tls(
     """Makes the handshake on a connected socket, then calls `stream.connection_made`. Takes `sock` over: `hang_up`
     closes it with the transport, or when this raises OSError or is cancelled."""
     try:
-        sock.getpeername()
-    except OSError:  # The peer has reset it. `wrap_socket` would raise an error too, but leave the socket open.
-        hang_up(sock)
-        raise ConnectionResetError(ECONNRESET, os.strerror(ECONNRESET)) from None
-    tls = context.wrap_socket(sock, server_side=server_side, do_handshake_on_connect=False)
+        tls = context.wrap_socket(sock, server_side=server_side, do_handshake_on_connect=False)
+    except OSError as error:  # The peer has reset it. Only the traceback has the socket that took the descriptor over.
+        made = [frame.f_locals.get("self") for frame, _ in traceback.walk_tb(error.__traceback__)]
+        owner = next((each for each in made if isinstance(each, ssl.SSLSocket)), sock)
+        if owner.fileno() >= 0:  # Newer versions of Python have closed it.
+            hang_up(owner)
+        raise
     try:
         while True:
             try:
