@@ -401,9 +401,15 @@ class Hypervisor:
 
     @_to_act
     def stop(self, uuid: str, *, force: bool) -> None:
+        """Succeeds also if the guest has ended meanwhile, as one does whose start is refused during this call."""
         with self._connected() as connection:
-            domain = connection.lookupByUUIDString(uuid)
-            (domain.destroy if force else domain.shutdown)()
+            try:
+                domain = connection.lookupByUUIDString(uuid)
+                (domain.destroy if force else domain.shutdown)()
+            except self.libvirt.libvirtError:
+                active = connection.listAllDomains(self.libvirt.VIR_CONNECT_LIST_DOMAINS_ACTIVE)
+                if any(each.UUIDString() == uuid for each in active):
+                    raise
 
     @_to_act
     def migrate(self, uuid: str, target: Host, seconds: float) -> None:

@@ -5,6 +5,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from corral.base.errors import ClusterError
 from corral.guests import definition, hypervisor
 from corral.guests.records import Copy
 from tests.unit.guests.domains import UUID, xml_with
@@ -49,6 +50,15 @@ def test_a_migration_does_not_need_the_datastore_in_shared_filesystems(libvirt, 
     asyncio.run(host.migrate(UUID, Mock(), 60))
     _, _, flags = domain.migrateToURI3.call_args.args
     assert flags & libvirt.VIR_MIGRATE_UNSAFE
+
+
+def test_a_stop_fails_only_if_the_guest_is_still_active(libvirt, host):
+    libvirt.open().lookupByUUIDString().destroy.side_effect = LibvirtError("domain is not running")
+    libvirt.open().listAllDomains.return_value = [Mock(UUIDString=lambda: "another")]
+    asyncio.run(host.stop(UUID, force=True))
+    libvirt.open().listAllDomains.return_value.append(Mock(UUIDString=lambda: UUID))
+    with pytest.raises(ClusterError, match="libvirt reports"):
+        asyncio.run(host.stop(UUID, force=True))
 
 
 def test_a_network_is_found_after_a_restart_of_virtnetworkd(libvirt, host):
