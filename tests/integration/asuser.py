@@ -19,6 +19,7 @@ from typing import NoReturn
 
 import corral
 from corral.cli.main import main
+from corral.real import syscalls
 
 SECONDS = 60
 LOADED_LATE = ("encodings.ascii", "encodings.idna", "concurrent.futures.thread", "click._textwrap", "importlib.readers")
@@ -58,7 +59,7 @@ def run(user: int, words: list[str], *, is_endless: bool) -> tuple[int, str, str
             os.dup2(output.fileno(), 1)
             os.dup2(errors.fileno(), 2)
             run_here(user, words)
-        ended = os.pidfd_open(child)
+        ended = syscalls.pidfd_open(child)
         for _ in range(SECONDS * 50):
             if select.select([ended], [], [], 0.02)[0]:
                 break

@@ -35,7 +35,7 @@ def cluster_with_disk(directory: Path, *, nodes: int = 1) -> Iterator[Layout]:
 @contextmanager
 def loop_device(image: Path, *options: str) -> Iterator[str]:
     if os.geteuid() != 0:
-        pytest.skip("needs root for a loop device")
+        pytest.skip("needs root")
     if shutil.which("losetup") is None:
         pytest.skip("needs losetup for a loop device")
     made = subprocess.run(["losetup", "--find", "--show", *options, image], capture_output=True, text=True, check=False)

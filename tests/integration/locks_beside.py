@@ -18,6 +18,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
 
+from corral.real import syscalls
 from tests.integration import lock_process
 
 FILES: Final = ("a", "b")
@@ -94,8 +95,8 @@ class Twins:
     def end(self) -> None:
         for pair in self.children:
             for child in pair:
-                descriptor = os.pidfd_open(child)
-                signal.pidfd_send_signal(descriptor, signal.SIGKILL)
+                descriptor = syscalls.pidfd_open(child)
+                syscalls.pidfd_send_signal(descriptor, signal.SIGKILL)
                 select.select([descriptor], [], [])  # until it has closed its files
                 os.close(descriptor)
         for process in self.processes:

@@ -23,7 +23,7 @@ from tests.support.real.stories import until
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.skipif(os.geteuid() != 0, reason="needs root, to be other users and to mount"),
+    pytest.mark.root,
 ]
 
 SERVICE = 6001  # a uid and gid without a name

@@ -20,7 +20,7 @@ from tests.integration.commands import CORRAL, Local
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.skipif(os.geteuid() != 0, reason="needs root, to be other users and to mount"),
+    pytest.mark.root,
 ]
 
 # These are uids and gids without names. The sockets belong to the group of the first.

@@ -57,7 +57,7 @@ def test_cp_and_the_command_share_blocks_and_each_file_keeps_its_content(mounted
     with opened(two / "mail") as fd, mmap.mmap(fd, 0) as pages:
         pages[5:9] = b"mail"
         with opened(two / "copy") as copy:
-            assert os.copy_file_range(fd, copy, 1 << 40, 0, 0) == len(CONTENT)
+            assert syscalls.copy_file_range(fd, copy, 1 << 40, 0, 0) == len(CONTENT)
         pages[5:9] = b"MAIL"
     assert (one / "template").read_bytes() == CONTENT
     assert (two / "web").read_bytes() == b"d" * PAGE + CONTENT[PAGE:MIB] + b"d" * PAGE + CONTENT[MIB + PAGE :]
@@ -70,10 +70,10 @@ def test_the_kernel_copies_what_is_not_shared_and_drops_the_pages_of_a_hole(moun
     with opened(one / "template") as source, opened(one / "parts") as target:
         os.ftruncate(target, 2 * MIB)
         assert os.pread(target, 4, PAGE - 4) == bytes(4)
-        assert os.copy_file_range(source, target, 2 * MIB, 0, 0) == 2 * MIB
+        assert syscalls.copy_file_range(source, target, 2 * MIB, 0, 0) == 2 * MIB
         assert os.pread(target, 4, PAGE - 4) == b"   0"
-        assert os.copy_file_range(source, target, MIB, MIB, 0) == MIB
-        assert os.copy_file_range(source, target, MIB, 1, 2 * MIB) == MIB
+        assert syscalls.copy_file_range(source, target, MIB, MIB, 0) == MIB
+        assert syscalls.copy_file_range(source, target, MIB, 1, 2 * MIB) == MIB
     assert (mounted.mount(2) / "parts").read_bytes() == CONTENT[MIB : 2 * MIB] * 2 + CONTENT[1 : MIB + 1]
 
 
@@ -84,7 +84,7 @@ def test_two_nodes_clone_two_files_to_each_other(mounted: Mounted) -> None:
                 os.pwrite(source, CONTENT[:PAGE], 0)
                 os.ftruncate(source, MIB)
                 os.ftruncate(target, 0)
-                os.copy_file_range(source, target, MIB, 0, 0)
+                syscalls.copy_file_range(source, target, MIB, 0, 0)
 
     for name in ("left", "right"):
         (mounted.mount(1) / name).touch()
@@ -134,7 +134,7 @@ def test_a_mark_outlasts_a_restart_of_the_mount(mounted: Mounted) -> None:
     with opened(one / "template") as source, opened(one / "restarted") as target:
         assert fcntl.ioctl(target, cloning.MARK) == 0
         command("node", "restart", "1", f"--dir={mounted.layout.root}")
-        assert os.copy_file_range(source, target, 1, 0, 0) == fcntl.ioctl(target, cloning.MARK) == 1
+        assert syscalls.copy_file_range(source, target, 1, 0, 0) == fcntl.ioctl(target, cloning.MARK) == 1
     assert (mounted.mount(2) / "restarted").read_bytes() == CONTENT, "GFS-154"
 
 

@@ -220,7 +220,7 @@ class Cluster:
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[Cluster]:
     if os.geteuid() != 0:
-        pytest.skip("needs root for a loop device")
+        pytest.skip("needs root")
     with (tmp_path / "disk").open("wb") as image:
         image.truncate(64 << 20)
     with block_device(tmp_path / "disk") as disk:

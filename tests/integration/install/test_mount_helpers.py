@@ -15,7 +15,7 @@ from corral.localcluster.cluster import LocalCluster
 from corral.mount import processes
 from tests.integration.commands import Local, command
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(os.geteuid() != 0, reason="needs root, to mount")]
+pytestmark = [pytest.mark.slow, pytest.mark.root]
 
 BEGIN = """
 mount --bind "$HELPERS" /usr/sbin

@@ -393,7 +393,7 @@ def alone_on_a_processor(process: int) -> int:
     try:
         os.sched_setscheduler(process, os.SCHED_FIFO, os.sched_param(1))
     except PermissionError:
-        pytest.skip("only root may keep a processor busy")
+        pytest.skip("needs root")
     return first
 
 

@@ -19,6 +19,7 @@ import pytest
 
 from corral.base.errors import ClusterError
 from corral.fuse.ioctl import journals
+from corral.real import syscalls
 from tests.integration.differential import Differential
 from tests.integration.fuse_support import Server, mountpoint_in, needs_fuse
 from tests.support.forms import sized
@@ -462,7 +463,7 @@ def test_missing_objects_are_reported(here: Path, is_gfs: bool) -> None:
     with open(here / "file", "rb") as file, open(here / "copy", "wb") as copy:
         with raises(errno.ENOTTY):
             fcntl.ioctl(file, 0x1234)
-        assert os.copy_file_range(file.fileno(), copy.fileno(), 7) == 7
+        assert syscalls.copy_file_range(file.fileno(), copy.fileno(), 7, 0, 0) == 7
     assert (here / "copy").read_bytes() == b"copy me"
 
 

@@ -20,13 +20,14 @@ from corral.fuse.restart.ledger import FINAL, SERVER, Ledger
 from corral.fuse.mounting import Options, open_and_mount, unmount
 from corral.fuse.mounttable import mounted_at
 from corral.mount.succession import MountPoint, Orders, start
+from corral.real.syscalls import pidfd_open
 path = sys.argv[1]
 device, ledger = open_and_mount(path, Options()), Ledger()
 ledger.words[SERVER], ledger.words[FINAL] = os.getpid(), 1
 mount = MountPoint(b"", b"", os.fsencode(path), "", "", b"", mounted_at(path).device)
 in_use = os.open(path, os.O_PATH)
 unmount(path, lazy=True)
-orders = Orders(mount, device, ledger.fd, -1, os.pidfd_open(os.getpid()), os.getpid())
+orders = Orders(mount, device, ledger.fd, -1, pidfd_open(os.getpid()), os.getpid())
 guardian, channel = start("corral.mount.guardian", orders)
 print(guardian.pid, flush=True)
 def wait():

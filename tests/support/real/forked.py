@@ -32,6 +32,8 @@ import threading
 from pathlib import Path
 from typing import NamedTuple
 
+from corral.real import syscalls
+
 CLONE = {"x86_64": 56, "aarch64": 220}.get(platform.machine())
 CLONE_PARENT = 0x8000
 PYTHON = sys.executable  # Tests put programs of their own in its place.
@@ -150,7 +152,7 @@ async def _create_subprocess_exec(*words, **options):
     if subprocess.PIPE in options.values() or not Template.current.can_fork([*map(os.fsdecode, words)], os.environb):
         return await _real_create(*words, **options)
     child, loop = subprocess.Popen(words, **options), asyncio.get_running_loop()  # noqa: ASYNC220
-    status, pidfd = loop.create_future(), _libc.syscall(434, child.pid, 0)  # pidfd_open
+    status, pidfd = loop.create_future(), syscalls.pidfd_open(child.pid)
 
     def collect() -> None:
         loop.remove_reader(pidfd)

@@ -24,7 +24,7 @@ PROGRAMS = {"ip": "iproute2", "nft": "nftables", "nsenter": "util-linux", "unsha
 def missing() -> str:
     """Why there is no such network to be had here, "" when there is."""
     if os.geteuid() != 0:
-        return "needs root for network namespaces"
+        return "needs root"
     for program, package in PROGRAMS.items():
         if shutil.which(program) is None:
             return f"needs {program}; install the package {package}"

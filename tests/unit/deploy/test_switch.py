@@ -18,7 +18,8 @@ from tests.unit.deploy.imitation import Host
 
 GUARDIAN = """
 import os, pathlib, sys
-os.write(os.memfd_create("corral-waiting"), sys.argv[1].encode())
+from corral.real.syscalls import memfd_create
+os.write(memfd_create("corral-waiting"), sys.argv[1].encode())
 pathlib.Path("/proc/self/comm").write_text("corral:test")
 sys.stdin.read()
 """

@@ -18,6 +18,7 @@ from corral.fuse.restart import barred
 from corral.fuse.restart.barred import Barred
 from corral.fuse.restart.ledger import Ledger
 from corral.fuse.restart.stakes import Durability, Stakes
+from corral.real import syscalls
 from corral.real.proc.tree import PF_KTHREAD, Process, all_processes, read_process, ticks_now
 from tests.support.gfs.mounted import fails
 from tests.support.plants.beside import caught_by
@@ -54,7 +55,7 @@ class Family:
 
     def _started(self):
         pid = int(self._process.stdout.readline())
-        self._pidfds[pid] = os.pidfd_open(pid)
+        self._pidfds[pid] = syscalls.pidfd_open(pid)
         return pid
 
     def child(self, parent, *, new_session=False):
@@ -82,7 +83,7 @@ class Family:
     def close(self):
         for pidfd in self._pidfds.values():
             with suppress(ProcessLookupError):
-                signal.pidfd_send_signal(pidfd, signal.SIGKILL)
+                syscalls.pidfd_send_signal(pidfd, signal.SIGKILL)
             os.close(pidfd)
         self._process.communicate()
         self.ledger.close()
