@@ -12,7 +12,7 @@ from corral.base.text import shell_word
 from corral.base.time import from_seconds, to_seconds
 from corral.base.words import count
 from corral.cli.options import Size, Stored, Time
-from corral.cli.output import print_lines, tell
+from corral.cli.output import print_lines, tell, tell_if_pure
 from corral.cli.setup.over import lockproto_option, over_option, set_option, transport_option
 from corral.cli.target import (
     DIRECTORY,
@@ -139,6 +139,8 @@ def up(
         )
         raise SystemExit(130) from None
     print_lines(f"cluster {config.name} of {count(nodes, 'node')} is up; try: corral status --dir {named}")
+    if mount:
+        tell_if_pure()
 
 
 def _require_fuse(directory: Path) -> None:
