@@ -224,6 +224,7 @@ def command(*words) -> str:
     return done.stdout
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("example")
 def test_a_cluster_runs_with_all_providers_and_fences_a_node(tmp_path):
     layout = Layout(tmp_path / "c")

@@ -60,6 +60,7 @@ def restart(nodes: rigs.Corralds, node: int) -> None:
     subprocess.run(command, check=True, timeout=60)
 
 
+@pytest.mark.slow
 def test_the_server_and_the_client_of_the_guide(nodes: rigs.Corralds) -> None:
     serving, asking = programs_of("ports.md")
     with program(nodes, 1, serving) as server, program(nodes, 2, asking) as client:
@@ -69,6 +70,7 @@ def test_the_server_and_the_client_of_the_guide(nodes: rigs.Corralds) -> None:
         assert "reason='leave'" in left
 
 
+@pytest.mark.slow
 def test_a_restart_of_corrald_ends_the_sessions_but_not_the_changes(nodes: rigs.Corralds) -> None:
     async def main() -> None:
         async with (
@@ -92,6 +94,7 @@ def test_a_restart_of_corrald_ends_the_sessions_but_not_the_changes(nodes: rigs.
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_a_close_and_a_fence_report_a_corrald_that_stands_still(
     monkeypatch: pytest.MonkeyPatch, nodes: rigs.Corralds
 ) -> None:
@@ -122,6 +125,7 @@ async def explained(cluster: corral.Cluster, text: str | None) -> list[dict]:
     return Report(facts, target, await Gathering(cluster, facts).explain(target)).steps
 
 
+@pytest.mark.slow
 def test_health_names_a_handler_that_hangs_or_raises_and_locks_go_on(nodes: rigs.Corralds) -> None:
     async def fail(_round: object) -> None:
         raise KeyError("the log")
@@ -146,6 +150,7 @@ def test_health_names_a_handler_that_hangs_or_raises_and_locks_go_on(nodes: rigs
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_health_and_explain_name_the_member_that_misses_a_barrier(nodes: rigs.Corralds) -> None:
     async def main() -> None:
         async with (
@@ -171,6 +176,7 @@ def test_health_and_explain_name_the_member_that_misses_a_barrier(nodes: rigs.Co
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_the_store_of_the_guide_recovers_in_its_turn(nodes: rigs.Corralds) -> None:
     assert STORE.read_text() in programs_of("services.md")
     (watching,) = programs_of("members.md")

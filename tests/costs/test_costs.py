@@ -10,6 +10,7 @@ from tests.costs.rows import ROWS
 pytestmark = pytest.mark.interpreted  # Calls of compiled functions cannot be counted.
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("title", ROWS)
 def test_an_operation_costs_what_the_table_has(title):
     changes = table.changes(table.committed()[title], count(ROWS[title]))
@@ -30,6 +31,7 @@ def test_a_rise_of_five_percent_is_the_limit():
     ]
 
 
+@pytest.mark.slow
 def test_a_planted_cost_is_noticed(monkeypatch):
     make = Names.make
 

@@ -122,6 +122,7 @@ def test_the_released_programs_run(started: Started) -> None:
         PRESENT.python(program, started.home / "disk.img", CORRAL_SOCKET=started.home / "node1" / "corrald.sock")
 
 
+@pytest.mark.slow
 def test_the_files_of_recipes_guests_and_repairs_are_read(newest: Started, tmp_path: Path) -> None:
     for release in releases_with(files.ARCHIVE):
         files.check(release, newest.home / "node1" / "corrald.sock", tmp_path / release.commit)

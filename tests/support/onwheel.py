@@ -1,9 +1,10 @@
-"""The places of the tests of `make test-wheel`. Those that need no run with the sources get the marker `wheel`."""
+"""The places of the tests of `make test-wheel`. Slow ones that need no run with the sources get the marker `wheel`."""
 
 import pytest
 
 COMPILED = ("client", "comm", "dlm", "files", "fuse", "group", "ipc", "locks", "participant", "port", "real")
-# These depend on real time, and only their quick tests are chosen.
+SLOW_UNITS = ("tests/unit/comm/", "tests/unit/dlm/", "tests/unit/port/")
+# These depend on real time. Their slow tests are chosen only in SLOW_UNITS.
 NODES = (
     "tests/integration/monitor/test_explain.py",
     "tests/integration/monitor/test_top.py",
@@ -18,5 +19,4 @@ ENGINES = ("tests/sim/", "tests/unit/gfs/", "tests/scenario/dlm/")
 def is_chosen(item: pytest.Item) -> bool:
     """A patch of a compiled constant has no effect, so a test with `monkeypatch` could pass and show nothing."""
     may_patch = item.get_closest_marker("interpreted") or "monkeypatch" in item.fixturenames
-    places = ENGINES if item.get_closest_marker("slow") else ENGINES + NODES
-    return item.nodeid.startswith(places) and not may_patch
+    return bool(item.get_closest_marker("slow")) and item.nodeid.startswith(ENGINES + SLOW_UNITS) and not may_patch

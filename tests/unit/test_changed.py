@@ -17,6 +17,7 @@ def uses() -> changed.Uses:
     return changed.Uses()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "selected", "left_out"),
     [

@@ -4,6 +4,8 @@ import subprocess
 import sys
 from importlib import import_module
 
+import pytest
+
 from corral.former import MOVED, present_name
 
 
@@ -14,6 +16,7 @@ def test_each_former_name_gives_the_present_module():
         assert import_module(name).__name__ == present_name(name)
 
 
+@pytest.mark.slow
 def test_an_earlier_corrald_can_start_a_program_by_its_former_name():
     done = subprocess.run([sys.executable, "-m", "corral.real.keyrequest"], input=b"", capture_output=True, check=True)
     assert b"PRIVATE KEY" in done.stdout

@@ -2,6 +2,7 @@
 
 from collections import Counter
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -20,6 +21,7 @@ def use(hitters: HeavyHitters[int], now: int, key: int) -> bool:
     return True
 
 
+@pytest.mark.slow
 @given(st.lists(st.integers(0, 40), max_size=400), st.integers(1, 16))
 def test_ranks_keep_the_bounds_of_space_saving(keys: list[int], size: int) -> None:
     hitters: HeavyHitters[int] = HeavyHitters(size)
@@ -37,6 +39,7 @@ def test_ranks_keep_the_bounds_of_space_saving(keys: list[int], size: int) -> No
             assert len(true) > size or hitter.count == count
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.integers(0, 2 * PACE_NS), st.integers(0, 300)), max_size=500), st.integers(0, 600))
 def test_ranks_add_up_to_the_uses_when_no_key_was_replaced(steps: list[tuple[int, int]], limit: int) -> None:
     hitters: HeavyHitters[int] = HeavyHitters(1000)

@@ -63,6 +63,7 @@ def test_changes_that_wait_hold_no_lists_of_the_members() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_the_departure_of_a_large_node_is_told_in_messages_that_are_small_enough() -> None:
     """Each of many members in one program gets a change with all the members that are gone."""
     gone = tuple(Departure(GroupMember(1 << 40, 2, 1 << 32, number, 1 << 22), NODE_DOWN) for number in range(400))

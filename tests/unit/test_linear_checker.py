@@ -268,6 +268,7 @@ def spread(rng: random.Random, story: list[tuple[str, Any, Any]], width: int, un
     return history
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("model", "story"), STORIES, ids=lambda x: getattr(x, "__name__", type(x).__name__))
 def test_random_right_histories_pass(model: Model, story: Callable[[random.Random, int], Any]) -> None:
     for seed in range(60):

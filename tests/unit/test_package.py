@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import corral_build
+import pytest
 from packaging.version import Version
 
 import corral
@@ -46,6 +47,7 @@ def named(requirements: Iterable[str]) -> set[str]:
     return {re.split(r"[^\w-]", requirement)[0].replace("-", "_") for requirement in requirements}
 
 
+@pytest.mark.slow
 def test_the_required_libraries_are_those_that_are_imported() -> None:
     extras = {extra: {SOURCE / "integrations" / f"{extra}.py"} for extra in ("fsspec", "tooz")}
     exporting = ("families", "health", "samples", "serving")
@@ -94,6 +96,7 @@ def _leaves_unless_none(statement: ast.AST) -> list[str]:
     return [text.removesuffix(" is not None") for text in texts if re.fullmatch(r"\w+\.[\w.]+ is not None", text)]
 
 
+@pytest.mark.slow
 def test_compiled_code_reads_no_attribute_again_that_was_none_before_a_wait() -> None:
     """mypy believes that it still is None, and mypyc raises TypeError if it is not. Use a method that reads it."""
     found = []
@@ -110,6 +113,7 @@ def test_compiled_code_reads_no_attribute_again_that_was_none_before_a_wait() ->
     assert not found
 
 
+@pytest.mark.slow
 def test_compiled_code_does_not_use_the_current_exception_after_a_wait() -> None:
     """A compiled coroutine has no current exception of its own, so it may find that of its caller or of another task.
     mypyc raises that one for a bare `raise`, and at the end of each `finally` that waits. Raise the error by name."""

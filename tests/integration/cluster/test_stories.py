@@ -51,6 +51,7 @@ def mounted(made: Mounted) -> Mounted:
     return made
 
 
+@pytest.mark.slow
 @pytest.mark.skipif("OVER" in os.environ, reason="another cluster does not notice a short pause of corrald alone")
 def test_a_corrald_paused_for_3_s_is_fenced_and_its_mount_never_writes_again(mounted: Mounted) -> None:
     async def hold_a_lock_through_it() -> None:
@@ -78,6 +79,7 @@ def test_a_corrald_paused_for_3_s_is_fenced_and_its_mount_never_writes_again(mou
         work.check(3)
 
 
+@pytest.mark.slow
 def test_a_corrald_restarted_under_a_live_mount_ends_that_mount_and_rejoins_clean(mounted: Mounted) -> None:
     with mounted.work(rest=REST) as work:
         before = mounted.status(2)["incarnation"]
@@ -96,6 +98,7 @@ def test_a_corrald_restarted_under_a_live_mount_ends_that_mount_and_rejoins_clea
         work.check(2)
 
 
+@pytest.mark.slow
 def test_a_path_whose_mount_ended_never_leads_into_the_directory_below(mounted: Mounted) -> None:
     path = mounted.mount(2) / "persistent"
     path.mkdir()
@@ -118,6 +121,7 @@ def test_a_path_whose_mount_ended_never_leads_into_the_directory_below(mounted: 
         tries.wait()
 
 
+@pytest.mark.slow
 def test_a_mount_killed_alone_is_replayed_by_a_survivor_without_a_new_view(mounted: Mounted) -> None:
     with mounted.work() as work:
         epoch = mounted.status(1)["epoch"]
@@ -139,6 +143,7 @@ DataCache._collect = broken
 """
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 def test_a_mount_that_meets_a_bug_ends_at_once_and_the_others_go_on(
     mounted: Mounted, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -163,6 +168,7 @@ def test_a_mount_that_meets_a_bug_ends_at_once_and_the_others_go_on(
         work.check(2)
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 def test_the_log_of_a_mount_shows_a_bug_in_a_request(
     mounted: Mounted, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -189,6 +195,7 @@ def test_a_node_that_was_killed_and_is_started_has_its_mount_again(mounted: Moun
     mounted.cluster.mounts.unmount(3)  # The command's mount would come back by itself, unlike those of the stories.
 
 
+@pytest.mark.slow
 def test_a_mount_paused_for_longer_than_recover_is_evicted_and_the_others_go_on(mounted: Mounted) -> None:
     with mounted.work(rest=REST) as work:
         epoch = mounted.status(1)["epoch"]
@@ -215,6 +222,7 @@ ctypes.PyDLL(None).pwrite(there, b"x", 1, 0)  # as a library that keeps Python's
 """
 
 
+@pytest.mark.slow
 def test_a_process_that_waits_for_itself_costs_a_mount_and_not_the_node(mounted: Mounted) -> None:
     node = mounted.layout.node(3)
     incarnation = mounted.status(3)["incarnation"]
@@ -228,6 +236,7 @@ def test_a_process_that_waits_for_itself_costs_a_mount_and_not_the_node(mounted:
     assert (mounted.mount(3) / "both").stat().st_size == 8192
 
 
+@pytest.mark.slow
 def test_two_of_three_mount_again_after_a_power_loss_of_all(mounted: Mounted) -> None:
     with mounted.work() as work:
         for node in (1, 2, 3):
@@ -243,6 +252,7 @@ def test_two_of_three_mount_again_after_a_power_loss_of_all(mounted: Mounted) ->
         work.check(1)
 
 
+@pytest.mark.slow
 def test_a_node_whose_state_was_deleted_comes_back_and_mounts(mounted: Mounted) -> None:
     with mounted.work(rest=REST) as work:
         mounted.cluster.kill(2)
@@ -256,6 +266,7 @@ def test_a_node_whose_state_was_deleted_comes_back_and_mounts(mounted: Mounted) 
         work.check(2)
 
 
+@pytest.mark.slow
 def test_a_second_mount_that_dies_during_a_recovery_is_recovered_too(mounted: Mounted) -> None:
     with mounted.work() as work:
         mounted.cluster.kill(3)
@@ -267,6 +278,7 @@ def test_a_second_mount_that_dies_during_a_recovery_is_recovered_too(mounted: Mo
         work.check(1)
 
 
+@pytest.mark.slow
 def test_a_node_outlives_a_full_state_disk_and_leaves_in_order_at_the_end_of_its_reserve(mounted: Mounted) -> None:
     files = mounted.layout.node(2)
 
@@ -298,6 +310,7 @@ def test_a_node_outlives_a_full_state_disk_and_leaves_in_order_at_the_end_of_its
             assert f"the disk of {files.state} is full" in health(asked)
 
 
+@pytest.mark.slow
 def test_a_node_whose_store_fails_syncs_its_mount_and_leaves(mounted: Mounted) -> None:
     files = mounted.layout.node(2)
     store = files.state / "cman.store"
@@ -341,6 +354,7 @@ def tiny(directory: Path) -> "Iterator[object]":
         subprocess.run(["umount", "--lazy", directory], check=True)
 
 
+@pytest.mark.slow
 def test_a_full_image_is_reported_at_once_and_loses_nothing(mounted: Mounted) -> None:
     directory = mounted.mount(1) / "full"
     directory.mkdir()
@@ -391,6 +405,7 @@ for number in range(int(sys.argv[3])):
 COUNT = "SELECT (SELECT value FROM total), (SELECT COUNT(*) FROM entry)"
 
 
+@pytest.mark.slow
 def test_one_sqlite_database_is_written_on_every_node_and_outlives_one(mounted: Mounted) -> None:
     """By its record locks (fcntl); the node that dies may hold one, in the middle of a transaction."""
 

@@ -82,6 +82,7 @@ class Gap:
         os.kill(self.guardian, signal.SIGCONT)
 
 
+@pytest.mark.slow
 def test_open_files_mappings_locks_and_directories_outlive_a_restart(cluster, tmp_path):
     cluster.mount_only(1, 2, 3)
     holder, waiter, standby, other = cluster.puppet(1), cluster.puppet(1), cluster.puppet(2), cluster.puppet(3)

@@ -35,6 +35,7 @@ NARROWED = {
 }
 
 
+@pytest.mark.slow
 def test_no_invariant_is_violated() -> None:
     for seed in seeds_of(sized(15, 60)):
         with explained("cman", seed):
@@ -52,6 +53,7 @@ def test_a_seed_replays() -> None:
     assert first["installed"] > 0
 
 
+@pytest.mark.slow
 def test_no_invariant_is_violated_while_the_record_changes():
     changes = 0
     for seed in seeds_of(10):
@@ -60,6 +62,7 @@ def test_no_invariant_is_violated_while_the_record_changes():
     assert changes > 20
 
 
+@pytest.mark.slow
 def test_no_invariant_is_violated_while_fence_agents_work():
     agents = 0
     for seed in seeds_of(sized(5, 30)):
@@ -130,6 +133,7 @@ def test_the_first_view_takes_a_few_heartbeats_when_all_start_together() -> None
     assert cluster.counts["installed"] == 3, "simultaneous boots make one view"
 
 
+@pytest.mark.slow
 def test_nothing_happens_in_a_cluster_that_is_well() -> None:
     """No stop, no view, no lapse in a minute without faults."""
     cluster = whole_cluster(5, 5)

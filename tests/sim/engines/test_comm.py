@@ -13,6 +13,7 @@ from tests.support.forms import sized
 from tests.support.plants.comm_plants import PLANTS, Plant, violation
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(sized(6, 25)))
 def test_honest_engines_hold(seed: int) -> None:
     with explained("comm", seed):
@@ -35,6 +36,7 @@ def test_a_planted_bug_is_caught(plant: Plant, monkeypatch: pytest.MonkeyPatch) 
     assert verdict.startswith(plant.caught_by)
 
 
+@pytest.mark.slow
 def test_the_trace_does_not_depend_on_the_hash_seed() -> None:
     program = "from tests.support.engines.comm_sessions import run; print(run(4), run(5))"
     traces = {

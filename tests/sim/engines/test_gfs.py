@@ -21,33 +21,39 @@ from tests.support.plants.gfs_plants import (
 from tests.support.plants.search import seeds_for
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(sized(2, 8)))
 def test_every_cut_leaves_a_sound_filesystem_with_all_that_was_synced(seed: int) -> None:
     summary = crash.run(seed, operations=160, cuts=10)
     assert summary["writes"] > 20
 
 
+@pytest.mark.slow
 def test_a_small_journal_that_goes_round_many_times() -> None:
     assert crash.run(1000, operations=500, cuts=6)["writes"] > 200
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(sized(4, 12)))
 def test_three_mounts_see_one_filesystem_and_survive_each_other(seed: int) -> None:
     assert nodes.run(seed)["blasts"] > 20
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(sized(2, 6)))
 def test_power_fails_while_mounts_work_die_and_recover(seed: int) -> None:
     with explained("gfs.power", seed):
         assert power.run(seed)["operations"] > 60
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(sized(2, 6)))
 def test_power_fails_while_programs_work_beside_each_other(seed: int) -> None:
     with explained("gfs.busy", seed):
         assert busy.run(seed)["operations"] > 100
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 @pytest.mark.parametrize("seed", range(sized(2, 6)))
 def test_a_sequential_reader_sees_every_change_that_overtakes_its_read_ahead(seed: int) -> None:
@@ -55,6 +61,7 @@ def test_a_sequential_reader_sees_every_change_that_overtakes_its_read_ahead(see
         assert streams.run(seed)["overtaken"] > 5
 
 
+@pytest.mark.slow
 def test_power_fails_at_every_point_while_a_thin_image_is_written() -> None:
     with explained("gfs.thin", THIN_FIRST):
         summary = thin.run(THIN_FIRST)
@@ -62,16 +69,19 @@ def test_power_fails_at_every_point_while_a_thin_image_is_written() -> None:
     assert summary["discards"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(sized(2, 8)))
 def test_a_record_lock_lasts_as_long_as_its_process(seed: int) -> None:
     assert records.run(seed)["calls"] > 100
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(sized(1, 3)))
 def test_record_locks_move_between_tables_and_ranges(seed: int) -> None:
     assert ranges.run(seed)["marked"] > 100
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(sized(2, 4)))
 def test_processes_that_wait_for_each_others_record_locks_do_not_wait_for_ever(seed: int) -> None:
     assert deadlocks.run(seed)["calls"] > 100

@@ -23,6 +23,7 @@ def test_no_violation() -> None:
     assert min(views, deliveries, transfers) > len(SEEDS), "these runs tested too little"
 
 
+@pytest.mark.slow
 def test_a_seed_is_one_story() -> None:
     """In another process, with another hash seed."""
     code = "from tests.support.engines.group_cluster import run\n"

@@ -18,6 +18,7 @@ from tests.support.guests.libvirt import CD, SECRET
 from tests.support.plants.guest_plants import PLANTS
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "story", [*stories.BY_POWER, *stories.BY_KEYS, *stories.BY_BOTH, *chores.STORIES], ids=lambda story: story.__name__
 )
@@ -36,6 +37,7 @@ def test_no_violation():
     assert sum(run.operations for run in run_seeds("guests", count=count)) > 5 * count
 
 
+@pytest.mark.slow
 def test_the_last_state_of_a_guest_gets_a_snapshot():
     snapshots.tell(snapshots.a_stopped_or_restored_guest_gets_one_more_snapshot_for_its_replica, 1)
 
@@ -79,6 +81,7 @@ def test_a_planted_bug_is_caught(plant, monkeypatch):
         list(map(plant.play, range(50)))
 
 
+@pytest.mark.slow
 def test_the_rule_applies_to_a_guest_that_is_off_when_each_period_begins():
     async def story(world):
         await world.add_guest("g", 1)
@@ -116,6 +119,7 @@ def test_a_stopped_guest_with_other_disks_gets_another_snapshot(change):
     snapshots.tell(story, 1)
 
 
+@pytest.mark.slow
 def test_a_record_that_changes_during_the_pruning_costs_no_snapshot(monkeypatch):
     def lock(subject, *arguments, lock=snapshots.Subject.lock):
         if not arguments:
@@ -159,6 +163,7 @@ def test_a_guest_with_a_silent_agent_still_gets_snapshots(monkeypatch):
     snapshots.tell(story, 1)
 
 
+@pytest.mark.slow
 def test_a_schedule_spares_a_limited_number_of_snapshots_after_a_restore(monkeypatch):
     async def story(world):
         await world.add_guest("g", 1)

@@ -16,6 +16,7 @@ from tests.support.plants.presence_plants import PLANTS
 from tests.support.plants.search import seeds_for
 
 
+@pytest.mark.slow
 def test_no_invariant_is_violated() -> None:
     for seed in seeds_of(sized(10, 40)):
         with explained("presence", seed):
@@ -33,6 +34,7 @@ def test_a_view_that_contains_a_leaving_node_waits_for_its_lease() -> None:
     run(308061357154, ReleasedCluster)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("two_node", "serving"), [(True, [1]), (False, [])])
 def test_two_nodes_whose_providers_both_report_a_quorum_after_a_cut(two_node: bool, serving: list[int]) -> None:
     """Only `two_node` lets one of them continue, and never both."""

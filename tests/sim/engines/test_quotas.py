@@ -41,11 +41,13 @@ async def write(fs: Any, parent: int, name: bytes, blocks: int) -> None:
     await fs.release(entry.ino, opened.handle, None)
 
 
+@pytest.mark.slow
 def test_three_nodes_fill_one_quota_and_one_is_killed() -> None:
     for seed in range(3):
         quotas.run(seed, "fill")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "seed", [1, 2, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(3, sized(5, 9)))]
 )
@@ -125,6 +127,7 @@ def test_a_frozen_filesystem_reports_its_quotas() -> None:
     assert one.volume.device.writes + two.volume.device.writes == writes, "GFS-36"
 
 
+@pytest.mark.slow
 def test_an_earlier_version_keeps_quotas_off() -> None:
     async def refusal(fs: Any) -> str:
         try:

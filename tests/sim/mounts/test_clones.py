@@ -9,6 +9,7 @@ from tests.support.gfs.shadows import clones_in
 from tests.support.mounts import clones as mount_clones
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, 2, 3])
 @pytest.mark.interpreted
 def test_clones_agree_with_a_model_also_after_a_kill_and_a_power_loss(seed: int) -> None:
@@ -24,10 +25,12 @@ def test_power_fails_before_every_flush() -> None:
     assert clones.run(5, steps=4, cuts=None)["cuts"] > 100
 
 
+@pytest.mark.slow
 def test_nodes_clone_the_same_files_to_and_from_each_other() -> None:
     assert harness.run(1, mount_clones.calm_clones).result["operations"] > 20
 
 
+@pytest.mark.slow
 def test_the_other_simulations_keep_their_promises_beside_clones() -> None:
     assert clones_in(201)
     assert crash.run(201, cuts=4)["writes"] > 20

@@ -62,6 +62,7 @@ async def refusal(cluster: MountsByHand, number: int) -> str:
     return cluster.ended[number]
 
 
+@pytest.mark.slow
 def test_only_the_place_of_a_datastore_refuses_the_wrong_lun() -> None:
     async def body(cluster: MountsByHand) -> None:
         await configure(cluster, STOPPED, VMS)
@@ -175,6 +176,7 @@ def test_plant_the_admission_checks_no_identity(patch: pytest.MonkeyPatch) -> No
     patch.setattr(DiskProof, "admit", lambda proof, _check: admit(proof, nothing))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("before", "after", "words"),
     [(HOME, [STOPPED], "is stopped"), (HOME, [], "was removed"), (STOPPED, [HOME], "")],

@@ -124,6 +124,7 @@ async def lose_quorum(cluster: MountsByHand) -> None:
 # --- one disk in a group ----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("read_only", [(2,), (1, 2)], ids=str)
 def test_a_snapshot_is_refused_beside_its_original(read_only: tuple[int, ...]) -> None:
     async def body(cluster: MountsByHand) -> None:
@@ -145,6 +146,7 @@ def test_a_snapshot_is_refused_beside_its_original(read_only: tuple[int, ...]) -
     run(body)
 
 
+@pytest.mark.slow
 def test_the_original_is_refused_beside_its_snapshot_and_loses_nothing() -> None:
     async def body(cluster: MountsByHand) -> None:
         await cluster.mount(1)
@@ -199,6 +201,7 @@ def test_mounts_of_two_disks_race_in_many_orders() -> None:
         race(seed)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("read_only", [(), pytest.param((2,), marks=pytest.mark.slow)], ids=str)
 def test_the_halves_of_a_replicated_disk_do_not_both_go_on(read_only: tuple[int, ...]) -> None:
     async def body(cluster: MountsByHand) -> None:
@@ -255,6 +258,7 @@ def test_a_disk_in_use_is_refused_to_others_also_without_a_quorum() -> None:
     run(body)
 
 
+@pytest.mark.slow
 def test_a_paused_mount_ends_without_a_write_when_its_disk_was_taken() -> None:
     async def body(cluster: MountsByHand) -> None:
         await cluster.mount(1)
@@ -302,6 +306,7 @@ def test_a_mount_whose_device_leads_to_another_disk_ends_and_names_that_cause() 
     run(body)
 
 
+@pytest.mark.slow
 def test_the_disk_changes_hands_at_once_after_an_unmount_and_stays_after_a_crash() -> None:
     async def body(cluster: MountsByHand) -> None:
         begun, outsider = cluster.sim.now, Outsider(cluster)

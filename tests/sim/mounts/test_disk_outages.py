@@ -18,11 +18,13 @@ from tests.support.nodes.nodes import DISK_TIMEOUT, RECOVER
 slow = pytest.mark.slow
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("story", [outages.paused_replay, outages.lost_paths, outages.lost_cache, outages.late_write])
 def test_the_stories_of_the_invariants(story) -> None:
     run(story)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keys", [True, pytest.param(False, marks=slow)])
 def test_the_recovery_of_a_killed_mount_does_not_wait_for_disk_timeout(keys: bool) -> None:
     run(partial(outages.killed_without_paths, keys=keys))

@@ -28,6 +28,7 @@ async def end(claim: Claim) -> None:
         pass
 
 
+@pytest.mark.slow
 def test_a_mount_learns_which_nodes_lack_a_feature() -> None:
     async def body(cluster: MountsByHand) -> None:
         cluster.earlier.add(2)
@@ -57,6 +58,7 @@ async def reserve_the_old_way(filesystem: Any) -> None:
     await filesystem.release(entry.ino, opened.handle, None)
 
 
+@pytest.mark.slow
 def test_unwritten_extents_begin_when_the_last_earlier_version_is_upgraded() -> None:
     async def body(cluster: MountsByHand) -> None:
         cluster.earlier.add(2)
@@ -76,6 +78,7 @@ def test_unwritten_extents_begin_when_the_last_earlier_version_is_upgraded() -> 
     run(body)
 
 
+@pytest.mark.slow
 def test_attributes_long_links_and_protection_wait_for_the_last_earlier_version() -> None:
     async def errors(filesystem: Any) -> list[int]:
         found, me = [], Caller(0, 0, 1)
@@ -132,6 +135,7 @@ def test_plant_an_earlier_version_is_overlooked(monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setattr(Features, "supporting", everybody)
 
 
+@pytest.mark.slow
 def test_an_earlier_version_waits_for_a_claim_while_the_others_work() -> None:
     async def body(cluster: MountsByHand) -> None:
         await cluster.mount(1)
@@ -170,6 +174,7 @@ def test_a_sealed_claim_keeps_a_mount_from_reading() -> None:
     run(body)
 
 
+@pytest.mark.slow
 def test_recovery_breaks_a_claim_instead_of_waiting() -> None:
     async def body(cluster: MountsByHand) -> None:
         await cluster.mount(1, 2)

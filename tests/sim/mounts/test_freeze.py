@@ -68,6 +68,7 @@ async def read(filesystem: Any, name: bytes) -> int:
     return struct.unpack("<Q", b"".join(await filesystem.read(entry.ino, 0, 0, 8)))[0]
 
 
+@pytest.mark.slow
 def test_writers_wait_readers_go_on_and_the_copy_is_clean() -> None:
     async def body(cluster: MountsByHand) -> None:
         cluster.read_only.add(3)
@@ -100,6 +101,7 @@ def test_writers_wait_readers_go_on_and_the_copy_is_clean() -> None:
     run(body)
 
 
+@pytest.mark.slow
 def test_a_freeze_ends_at_its_limit_and_with_its_mount() -> None:
     async def body(cluster: MountsByHand) -> None:
         await cluster.mount(1, 2, 3)
@@ -119,6 +121,7 @@ def test_a_freeze_ends_at_its_limit_and_with_its_mount() -> None:
     run(body)
 
 
+@pytest.mark.slow
 def test_a_freeze_holds_while_other_mounts_fail_leave_and_join() -> None:
     async def body(cluster: MountsByHand) -> None:
         await cluster.mount(1, 2, 3)
@@ -144,6 +147,7 @@ def test_a_freeze_holds_while_other_mounts_fail_leave_and_join() -> None:
     run(body)
 
 
+@pytest.mark.slow
 def test_a_freeze_waits_for_the_replay_of_a_mount_that_fails_before_it_is_frozen() -> None:
     async def body(cluster: MountsByHand) -> None:
         await cluster.mount(1, 2)

@@ -192,6 +192,7 @@ def test_other_files_cause_no_message_and_a_closed_file_is_cached_again() -> Non
     run(body)
 
 
+@pytest.mark.slow
 def test_a_busy_writer_through_the_cache_keeps_its_glock_until_it_stops() -> None:
     async def body(cluster: MountsByHand) -> None:
         await cluster.mount(1, 2)
@@ -240,6 +241,7 @@ def test_a_file_of_another_type_in_the_block_of_a_busy_file_keeps_its_type() -> 
     run(body)
 
 
+@pytest.mark.slow
 def test_only_the_mount_with_the_glock_answers() -> None:
     async def body(cluster: MountsByHand) -> None:
         await cluster.mount(1, 2, 3)
@@ -290,6 +292,7 @@ def test_without_an_answer_the_file_is_handed_over(fault: str) -> None:
     run(body)
 
 
+@pytest.mark.slow
 def test_no_message_is_sent_while_an_earlier_version_is_mounted() -> None:
     async def body(cluster: MountsByHand) -> None:
         cluster.earlier.add(3)
@@ -348,6 +351,7 @@ def test_a_glimpsed_file_is_freed_only_when_the_kernel_has_forgotten_it() -> Non
     run(body)
 
 
+@pytest.mark.slow
 def test_a_lookup_beside_a_removal_finds_the_whole_file_or_none() -> None:
     async def body(cluster: MountsByHand) -> None:
         await cluster.mount(1, 2)
@@ -381,6 +385,7 @@ def test_a_lookup_beside_a_removal_finds_the_whole_file_or_none() -> None:
     run(body)
 
 
+@pytest.mark.slow
 def test_a_stat_shows_each_write_of_a_guest_that_migrates() -> None:
     assert harness.run(1, mount_glimpses.calm_images).result["operations"] > 100
 

@@ -77,6 +77,7 @@ def test_a_node_with_another_disk_behind_the_old_end_is_named(monkeypatch: pytes
     run(body)
 
 
+@pytest.mark.slow
 def test_a_node_with_a_silent_disk_is_named() -> None:
     async def body(cluster: MountsByHand) -> None:
         await cluster.mount(1, 2)

@@ -36,6 +36,7 @@ WARM_UP = 8  # The first hand-overs of a file may cost this many further operati
 # --- the counts -------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 def test_a_stat_of_another_nodes_files_reads_their_dinodes_together() -> None:
     counts = count(rows.stat)
@@ -43,6 +44,7 @@ def test_a_stat_of_another_nodes_files_reads_their_dinodes_together() -> None:
     assert counts.flushes <= 2
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 def test_overwritten_data_passes_without_a_commit_and_without_a_read() -> None:
     counts = count(rows.changed_data)
@@ -51,6 +53,7 @@ def test_overwritten_data_passes_without_a_commit_and_without_a_read() -> None:
     assert counts.reads <= WARM_UP
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 def test_an_append_passes_with_two_flushes() -> None:
     counts = count(rows.locked_append)
@@ -58,6 +61,7 @@ def test_an_append_passes_with_two_flushes() -> None:
     assert max(counts.reads, counts.commits) <= WARM_UP
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 def test_a_busy_directory_passes_with_two_flushes_and_its_leaves() -> None:
     counts = count(rows.create)
@@ -65,6 +69,7 @@ def test_a_busy_directory_passes_with_two_flushes_and_its_leaves() -> None:
     assert counts.reads <= 2 * WARM_UP  # Without parcels there are about 45.
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 def test_a_stat_beside_a_busy_writer_takes_no_lock_away() -> None:
     assert count(rows.watched_writer).commits <= 1
@@ -138,6 +143,7 @@ async def lower(program: Program) -> None:
     await volume.world.sleep_until(volume.world.now() + SECOND // 10)
 
 
+@pytest.mark.slow
 def test_nothing_goes_with_a_lock_while_an_earlier_version_is_mounted() -> None:
     async def body(cluster: MountsByHand) -> None:
         cluster.earlier.add(3)
@@ -224,6 +230,7 @@ def test_the_locks_with_values_are_bounded(monkeypatch: pytest.MonkeyPatch) -> N
     run(body)
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 def test_files_that_have_stopped_passing_leave_their_values_to_others(monkeypatch: pytest.MonkeyPatch) -> None:
     async def body(cluster: MountsByHand) -> None:
@@ -312,6 +319,7 @@ def test_messages_that_no_mount_sends_are_dropped() -> None:
 # --- a reader beside a writer -----------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_backup_gets_its_share_beside_a_busy_writer() -> None:
     async def body(cluster: MountsByHand) -> None:
         await cluster.mount(1, 2)

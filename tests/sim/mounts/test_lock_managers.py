@@ -51,6 +51,7 @@ async def refusal(cluster: MountsByHand, number: int) -> str:
 # --- one lock manager for all mounts ---------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("read_only", [False, True], ids=["rw", "ro"])
 @pytest.mark.parametrize(("theirs", "ours"), [(NAME, "lock_dlm"), ("lock_dlm", NAME), (NAME, "lock_twin")])
 def test_a_mount_with_another_lock_manager_is_refused(theirs: str, ours: str, read_only: bool) -> None:
@@ -108,6 +109,7 @@ def test_plant_one_size_of_values(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(lockchoice, "VALUE_SIZES", (4096, 4096))
 
 
+@pytest.mark.slow
 def test_the_disk_names_the_lock_manager_after_a_failure_of_all_mounts() -> None:
     async def body(cluster: MountsByHand) -> None:
         del cluster.lockprotos[2]
@@ -228,6 +230,7 @@ def test_the_log_names_the_status_of_a_failed_request(caplog: pytest.LogCaptureF
     assert caplog.messages.count(f"the lock manager {NAME} has failed a request with ENOMEM") == 1
 
 
+@pytest.mark.slow
 def test_a_mount_withdraws_when_its_lock_manager_fails_and_keeps_its_locks() -> None:
     async def fail(failed: Callable[[str], None]) -> None:
         failed("its daemon has ended")
@@ -246,6 +249,7 @@ def test_a_mount_withdraws_when_its_lock_manager_fails_and_keeps_its_locks() -> 
     run(body)
 
 
+@pytest.mark.slow
 def test_a_node_of_another_cluster_of_kernels_is_refused_and_the_others_go_on() -> None:
     async def body(cluster: MountsByHand) -> None:
         LockModel.apart[2] = Linux(cluster.sim)

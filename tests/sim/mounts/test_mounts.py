@@ -16,18 +16,21 @@ def calm(kind: type[mounts.MountCluster]) -> harness.Body:
     return partial(mounts.shared, faults=False, quiet_seconds=8, kind=kind, brief=not LONG)
 
 
+@pytest.mark.slow
 def test_a_calm_cluster_keeps_every_acknowledged_byte() -> None:
     outcome = harness.run(6, calm(mounts.MountCluster))  # The mounts of this seed discard.
     assert outcome.result["operations"] > 200
     assert outcome.result["mounts"] == 3
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 def test_before_linux_6_16_no_mapped_page_comes_too_late(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mounts, "SimKernel", partial(SimKernel, waits_for_writes=False))
     assert harness.run(3, mappings.calm_mappings).result["operations"] > 30
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 def test_a_hand_over_that_does_not_wait_for_copies_of_pages_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
     async def too_short(_kernel, _ino):
@@ -57,14 +60,17 @@ def test_a_path_leads_to_the_directory_that_has_the_name_now() -> None:
     assert outcome.result["operations"] > 200
 
 
+@pytest.mark.slow
 def test_a_record_is_read_whole_beside_a_write_that_extends_the_file() -> None:
     assert harness.run(1, views.calm_stripes).result["operations"] > 20
 
 
+@pytest.mark.slow
 def test_a_cleared_range_reads_as_zeros_and_leaves_the_records_in_its_pages() -> None:
     assert harness.run(3, views.calm_holes).result["operations"] > 10
 
 
+@pytest.mark.slow
 def test_a_call_by_path_gets_no_error_from_a_tree_that_is_rebuilt() -> None:
     assert harness.run(1, views.calm_trees).result["operations"] > 100
 
@@ -75,6 +81,7 @@ def test_record_locks_exclude_processes_of_all_nodes() -> None:
     assert outcome.result["operations"] > 200
 
 
+@pytest.mark.slow
 def test_a_writer_gets_a_file_that_many_threads_keep_reading() -> None:
     assert harness.run(1, crowds.calm_crowds).result["writes"] > 15
 

@@ -115,6 +115,7 @@ def operators_at_once(seed):
     run(body, seed)
 
 
+@pytest.mark.slow
 def test_operators_at_once_lose_no_change():
     for seed in range(4):
         operators_at_once(seed)
@@ -147,6 +148,7 @@ def test_plant_the_base_is_ignored(monkeypatch):
     )
 
 
+@pytest.mark.slow
 def test_one_member_refuses_after_a_long_check_and_is_named():
     async def body(cluster):
         async def slow(_old, new):
@@ -169,6 +171,7 @@ def test_plant_a_check_that_still_runs_has_accepted(monkeypatch):
     monkeypatch.setattr(changes, "_result_of", lambda *answer: replace(original(*answer), running=False))
 
 
+@pytest.mark.slow
 def test_a_check_that_never_ends_refuses_the_change():
     async def body(cluster):
         cluster.node(2).roster.check(lambda _old, _new: cluster.node(2).world.future())
@@ -206,6 +209,7 @@ def test_the_identity_of_a_cluster_never_changes(change):
     run(body)
 
 
+@pytest.mark.slow
 def test_a_node_that_was_away_catches_up_and_an_edit_of_its_file_stays():
     async def body(cluster):
         await cluster.change(1, count)
@@ -239,6 +243,7 @@ def test_a_file_that_cannot_be_written_is_reported_and_written_later():
     run(body)
 
 
+@pytest.mark.slow
 def test_without_a_quorum_a_change_ends_after_its_wait():
     async def body(cluster):
         cluster.kill(2)

@@ -68,6 +68,7 @@ async def the_old_majority_starts(sim):
     assert nodes[1].parts.fencing.failures + nodes[2].parts.fencing.failures > 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(sized(1, 3)))
 def test_the_old_majority_does_not_switch_a_survivor_off(seed):
     harness.run(seed, the_old_majority_starts)

@@ -45,6 +45,7 @@ async def with_a_late_joiner(sim, older=()):
     return cluster
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("pair", "verdict", "older", "words"),
     [

@@ -170,6 +170,7 @@ def story(body):
     return test
 
 
+@pytest.mark.slow
 @story
 async def test_a_killed_mount_is_dead_until_it_is_mounted_again(cluster):
     await cluster.mount()
@@ -187,6 +188,7 @@ async def test_a_killed_mount_is_dead_until_it_is_mounted_again(cluster):
     assert await cluster.states() == ["mounted"]
 
 
+@pytest.mark.slow
 @story
 async def test_a_program_learns_at_once_that_a_mount_has_begun_or_died(cluster):
     seen, asked = [], []
@@ -220,6 +222,7 @@ async def test_a_mount_is_dead_also_if_its_socket_closes_before_its_process_has_
     assert await cluster.states() == ["dead"]
 
 
+@pytest.mark.slow
 @story
 async def test_a_mount_that_dies_with_its_corrald_is_dead_until_it_is_unmounted(cluster):
     await cluster.mount()
@@ -230,6 +233,7 @@ async def test_a_mount_that_dies_with_its_corrald_is_dead_until_it_is_unmounted(
     assert await cluster.states() == []
 
 
+@pytest.mark.slow
 @story
 async def test_an_unmount_is_no_finding_unless_fstab_requires_the_mount(cluster):
     await cluster.mount()
@@ -304,6 +308,7 @@ async def test_only_a_participant_without_a_kind_is_judged_by_its_purpose(cluste
     assert await cluster.states() == ["dead"]
 
 
+@pytest.mark.slow
 @story
 async def test_a_stopped_mount_does_not_answer_and_is_dead_after_its_eviction(cluster):
     for behaviour in ("mounts", "released"):
@@ -329,6 +334,7 @@ async def test_tables_that_hang_delay_nothing_and_hide_no_death(cluster):
     assert cluster.oracle.nodes[2].parts.lapses == 0
 
 
+@pytest.mark.slow
 @story
 async def test_without_notes_only_a_dead_mount_at_an_expected_place_belongs_to_this_node(cluster):
     await cluster.mount()
@@ -340,6 +346,7 @@ async def test_without_notes_only_a_dead_mount_at_an_expected_place_belongs_to_t
     assert [(each.state, each.in_fstab) for each in (await cluster.condition()).mounts] == [("dead", True)]
 
 
+@pytest.mark.slow
 @story
 async def test_members_know_whether_an_absent_node_was_stopped_or_has_failed(cluster):
     third = cluster.sim.machines["n3"]
@@ -395,6 +402,7 @@ async def test_a_change_of_the_configuration_changes_the_digest_of_its_part_only
     assert set(config.__struct_fields__) == covered, "a new option needs a digest"
 
 
+@pytest.mark.slow
 def test_a_node_that_was_left_out_reports_its_probation_and_gets_its_mount_back():
     async def body(cluster):
         await cluster.mount()
@@ -415,6 +423,7 @@ def test_a_node_that_was_left_out_reports_its_probation_and_gets_its_mount_back(
     play(body)
 
 
+@pytest.mark.slow
 def test_a_mount_comes_back_after_a_crash_of_corrald():
     async def body(cluster):
         await cluster.mount()
@@ -424,6 +433,7 @@ def test_a_mount_comes_back_after_a_crash_of_corrald():
     play(body)
 
 
+@pytest.mark.slow
 def test_standby_holds_back_a_returning_mount_until_the_node_is_resumed():
     async def set_standby(cluster, standby):
         async def operator(world):
@@ -444,6 +454,7 @@ def test_standby_holds_back_a_returning_mount_until_the_node_is_resumed():
     play(body)
 
 
+@pytest.mark.slow
 def test_attempts_have_a_growing_pause_and_end_with_an_unmount():
     async def body(cluster):
         await cluster.mount()
@@ -492,6 +503,7 @@ def test_a_mount_whose_first_report_is_late_is_still_starting():
     play(body)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("notes", ["kept", "lost"])
 def test_a_successor_is_the_same_mount_also_for_the_next_corrald(notes):
     async def body(cluster):

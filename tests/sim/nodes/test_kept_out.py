@@ -15,6 +15,7 @@ async def idle(_cluster, world, _participant):
     await world.future()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("fencer", "victim"), [(1, 3), (2, 3), (2, 1), (3, 1)])
 def test_the_node_shows_who_keeps_it_out_and_joins_afterwards(monkeypatch, fencer, victim):
     requests = {}

@@ -19,6 +19,7 @@ def isolate_all(sim, cluster):
     return {number: sim.network.partition([name], sorted({*names.values()} - {name})) for number, name in names.items()}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(sized(4, 100)))
 def test_no_node_is_lost_when_the_ports_return_one_by_one(seed):
     async def body(sim):
@@ -38,6 +39,7 @@ def test_no_node_is_lost_when_the_ports_return_one_by_one(seed):
     harness.run(seed, body)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("outage", [20, 45])
 def test_no_node_is_lost_when_the_state_disks_were_away_too(outage):
     """Hosts that boot from the network cannot install a view during the outage, so their last view is still quorate."""
@@ -59,6 +61,7 @@ def test_no_node_is_lost_when_the_state_disks_were_away_too(outage):
     harness.run(1, body)
 
 
+@pytest.mark.slow
 def test_the_wait_is_shown_and_ends_before_the_watchdogs_end_the_writers():
     async def body(sim):
         cluster = WatchedCluster(sim)

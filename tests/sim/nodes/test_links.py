@@ -174,6 +174,7 @@ def test_a_link_that_can_never_work_is_refused() -> None:
     assert not network.unusable(Route("[fd00::1]:1", "beta:1")) + network.unusable(Route("10.0.1.1:1", "10.0.2.1:1"))
 
 
+@pytest.mark.slow
 def test_a_cluster_forms_without_its_first_link_and_without_one_address() -> None:
     def edit(config: Any) -> Any:
         first, *others = on("abc")(config).nodes
@@ -191,6 +192,7 @@ def test_a_cluster_forms_without_its_first_link_and_without_one_address() -> Non
     harness.run(1, whole)
 
 
+@pytest.mark.slow
 def test_a_removed_node_is_refused_with_the_reason() -> None:
     async def body(cluster: Linked) -> None:
         await cluster.call(3, cluster.nodes[3].leave())

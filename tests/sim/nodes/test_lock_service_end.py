@@ -58,6 +58,7 @@ def end_during_work(seed, work_ns, nodes):
     return harness.run(seed, body).result
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nodes", [(1,), (1, 2)])
 def test_a_client_finishes_its_work_and_gets_no_further_lock(nodes):
     for seed in range(3):

@@ -135,6 +135,7 @@ class WithKeys(Mounts, keyed.Keyed, Cluster):
         super().__init__(sim, count, worker, luns=[keyed.make_lun(sim)])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "count"), [(Plain, 1), (Plain, 2), (Plain, 3), (Two, 2), (WithKeys, 2), (WithKeys, 3), (Watched, 3)]
 )
@@ -153,6 +154,7 @@ def test_one_node_after_the_other_is_back_soon_and_none_is_fenced(kind, count):
     harness.run(1, body)
 
 
+@pytest.mark.slow
 def test_a_mount_has_its_lease_for_a_long_hand_over():
     async def body(sim):
         cluster = await Plain(sim, 3, None).served()
@@ -175,6 +177,7 @@ def test_plant_a_restart_waits_no_longer_than_a_stop(patch):
     patch.setattr(Restart, "_hand_over", hand_over)
 
 
+@pytest.mark.slow
 def test_a_restart_is_called_off_if_a_mount_takes_too_long_and_that_mount_comes_back():
     async def body(sim):
         cluster = await Plain(sim, 3, None).served()

@@ -49,6 +49,7 @@ class Retimed(Cluster):
             assert identity.disk_timeout_ns == 20 * detect_ns
 
 
+@pytest.mark.slow
 def test_the_times_change_by_large_factors_without_an_eviction():
     async def body(sim):
         cluster = Retimed(sim)

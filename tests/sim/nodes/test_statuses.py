@@ -89,6 +89,7 @@ def play(body, seed=1):
     harness.run(seed, whole)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_the_last_status_outlasts_power_losses_and_the_node_that_has_set_it(seed):
     async def body(cluster):
@@ -107,6 +108,7 @@ def test_the_last_status_outlasts_power_losses_and_the_node_that_has_set_it(seed
     play(body, seed)
 
 
+@pytest.mark.slow
 def test_a_new_node_gets_a_full_table_and_a_removal_makes_room():
     async def body(cluster):
         data = bytes(PERMANENT_STATUS_MAX)
@@ -122,6 +124,7 @@ def test_a_new_node_gets_a_full_table_and_a_removal_makes_room():
     play(body)
 
 
+@pytest.mark.slow
 def test_a_member_with_a_full_disk_says_so_and_stores_the_status_later():
     async def body(cluster):
         state = cluster.host(2).state("corrald")
@@ -138,6 +141,7 @@ def test_a_member_with_a_full_disk_says_so_and_stores_the_status_later():
     play(body)
 
 
+@pytest.mark.slow
 def test_health_on_a_node_that_has_just_returned_has_the_newest_statuses():
     async def body(cluster):
         await cluster.set(1, a=b"old", b=b"old")
@@ -153,6 +157,7 @@ def test_health_on_a_node_that_has_just_returned_has_the_newest_statuses():
     play(body)
 
 
+@pytest.mark.slow
 def test_a_node_that_has_just_returned_replaces_a_status_from_a_clock_that_was_ahead():
     async def body(cluster):
         cluster.host(3).power_cut()
@@ -166,6 +171,7 @@ def test_a_node_that_has_just_returned_replaces_a_status_from_a_clock_that_was_a
     play(body)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("records", [[], [b"\xc1"]])
 @pytest.mark.parametrize("damaged", [(1,), (1, 2, 3)])
 def test_health_reports_a_damaged_store_until_the_statuses_are_back_or_corrald_restarts(records, damaged):
@@ -190,6 +196,7 @@ def a_new_member_gets_no_permanent_statuses(patch):
     rewrite(patch, PermanentStatuses, "installed", "self._compare_later(self._peers)", "")
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 def test_the_planted_bug_is_caught(monkeypatch):
     a_new_member_gets_no_permanent_statuses(monkeypatch)

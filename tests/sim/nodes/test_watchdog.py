@@ -58,6 +58,7 @@ async def until_fenced(sim, cluster, each_second=lambda: None):
     return (cluster.fenced_at[3] - begin) / SECOND
 
 
+@pytest.mark.slow
 def test_a_node_that_is_cut_off_ends_its_writers_and_is_not_reset():
     async def story(sim, cluster):
         writer = sim.machines["n3"].running("worker")
@@ -75,6 +76,7 @@ def test_a_node_that_is_cut_off_ends_its_writers_and_is_not_reset():
     run(story)
 
 
+@pytest.mark.slow
 def test_a_short_loss_of_the_quorum_and_a_silent_disk_only_pause():
     async def story(sim, cluster):
         writers = set(cluster.writers)
@@ -90,6 +92,7 @@ def test_a_short_loss_of_the_quorum_and_a_silent_disk_only_pause():
     run(story)
 
 
+@pytest.mark.slow
 def test_a_stuck_write_ends_with_the_reset_of_its_machine():
     async def story(sim, cluster):
         outage = await stick(cluster)
@@ -102,6 +105,7 @@ def test_a_stuck_write_ends_with_the_reset_of_its_machine():
     run(story)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stuck_seconds", [0, 8])
 def test_a_corrald_that_was_killed_is_replaced_without_a_reset_or_the_whole_wait(stuck_seconds):
     async def story(sim, cluster):

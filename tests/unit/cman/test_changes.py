@@ -292,6 +292,7 @@ def test_the_quorum_shrinks_step_by_step_and_grows_again(tie_breaker, last):
     assert held(bench).expected == 5
 
 
+@pytest.mark.slow
 def test_the_quorums_of_neighbouring_records_share_a_node():
     rng, nodes = Random(1), range(1, 6)
     subsets = [frozenset(each) for size in range(6) for each in combinations(nodes, size)]

@@ -88,6 +88,7 @@ def mangled(rng: Random, value: Any) -> Any:
     return rng.choice(EDGES)
 
 
+@pytest.mark.slow
 def test_mangled_messages_neither_stop_the_engine_nor_break_a_promise() -> None:
     """A peer with a valid certificate sends nonsense: asserts (CMAN-2, 3, 4) hold, memory stays bounded."""
     rng = Random(9)

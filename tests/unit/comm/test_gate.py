@@ -69,6 +69,7 @@ def test_what_a_broken_session_had_sent_is_forgotten() -> None:
     assert gate.advance(1) == []
 
 
+@pytest.mark.slow
 @settings(max_examples=sized(100, 300), deadline=None)
 @given(st.lists(st.tuples(st.sampled_from("abA"), st.integers(0, 6), st.integers(1, 3)), max_size=40))
 def test_against_a_list_that_keeps_everything(script: list[tuple[str, int, int]]) -> None:

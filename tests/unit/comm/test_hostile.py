@@ -326,6 +326,7 @@ def test_damaged_frames_reach_an_engine_and_nothing_but_counters_change(frame: b
     assert [type(change) for change in host.changes()] == [PeerUp] * up
 
 
+@pytest.mark.slow
 @settings(max_examples=200, deadline=None)
 @given(st.binary(max_size=120), st.lists(mutation, max_size=4), st.booleans())
 def test_any_bytes_on_an_open_connection_end_it_or_are_a_frame(tail: bytes, damage: list[Any], whole: bool) -> None:

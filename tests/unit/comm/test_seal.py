@@ -34,6 +34,7 @@ def test_within_the_window_any_order_opens_and_behind_it_nothing() -> None:
     assert opener.open(datagrams[0], parse(datagrams[0])) == REPLAYED
 
 
+@pytest.mark.slow
 @settings(max_examples=200, deadline=None)
 @given(st.lists(st.integers(1, 300), max_size=80))
 def test_the_window_agrees_with_a_set_that_remembers_everything(order: list[int]) -> None:

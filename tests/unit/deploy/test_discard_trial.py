@@ -34,6 +34,7 @@ def failing(number: int):
     return discard
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("discard", "words"),
     [

@@ -109,6 +109,7 @@ def test_a_mirror_and_separate_keys_are_errors(site):
     assert site.complaints() == {"LAYERS": "error", "SAME_KEYS": "error"}
 
 
+@pytest.mark.slow
 def test_a_filesystem_without_the_label_is_a_warning(site):
     site.image.unlink()
     images.mkfs(site.image, 16 << 20, cluster="a", name="b", journals=1, tell=print)

@@ -59,6 +59,7 @@ def test_a_corral_without_pip_uses_that_of_the_system(tmp_path: Path, monkeypatc
         wheels.collect(other, wheels.libraries(other), tmp_path)
 
 
+@pytest.mark.slow
 def test_the_running_corral_becomes_a_wheel(tmp_path: Path) -> None:
     wheel = Wheel(metadata.distribution("corral"), pure=True)
     wheel.write(tmp_path)

@@ -8,6 +8,7 @@ from corral.dlm.modes import COMPATIBLE
 from corral.dlm.resource import Resource
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("members", [1, 3])
 def test_random_stories_have_the_same_outcome_in_the_simple_lockspace(members):
     for seed in range(60):

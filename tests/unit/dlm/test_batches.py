@@ -346,6 +346,7 @@ def test_submitted_requests_are_sent_before_the_close():
     together(body)
 
 
+@pytest.mark.slow
 def test_a_session_ends_if_more_messages_wait_for_the_lease_than_a_lockspace_holds():
     """The members have finished their last round, so only the next one repeats a message that was dropped."""
 
@@ -360,6 +361,7 @@ def test_a_session_ends_if_more_messages_wait_for_the_lease_than_a_lockspace_hol
     together(body)
 
 
+@pytest.mark.slow
 def test_locks_with_more_bytes_than_a_session_may_queue_are_sent_to_the_next_master_in_portions():
     count, size = 5000, 4096
 

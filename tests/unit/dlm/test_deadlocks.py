@@ -142,6 +142,7 @@ def test_members_of_earlier_versions_receive_no_question():
     assert not [message for _, _, message in cluster.on_the_way if isinstance(message, FindBlockers)]
 
 
+@pytest.mark.slow
 def test_ten_thousand_requests_for_one_lock_need_one_search():
     cluster = Cluster(1, 2)
     cluster.lock(A, "x")

@@ -2,6 +2,7 @@
 
 from time import process_time
 
+import pytest
 from tests.support.engines.dlm_members import Members
 
 from corral.api.dlm import EX, NL, NOQUEUE, Request
@@ -61,6 +62,7 @@ def test_a_client_dies_with_all_its_requests() -> None:
     assert members.engines[1].space.lock_count == 1
 
 
+@pytest.mark.slow
 def test_the_cost_of_a_grant_does_not_grow_with_the_square_of_the_waiting_conversions() -> None:
     members = Members(1)
     everyone = range(1, MANY + 1)
@@ -74,6 +76,7 @@ def test_the_cost_of_a_grant_does_not_grow_with_the_square_of_the_waiting_conver
     assert [lock.granted for lock in members.engines[1].space.locks.in_order()].count(EX) == 1
 
 
+@pytest.mark.slow
 def test_a_lock_freed_while_a_client_with_many_requests_for_it_dies_goes_to_the_next_one() -> None:
     members = Members(1)
     queue(members)

@@ -107,6 +107,7 @@ def test_a_clock_in_the_far_future_gives_ids_that_can_be_sent() -> None:
         assert SNAPSHOT.decode(SNAPSHOT.encode(part)).last == engine.channels["c"].last
 
 
+@pytest.mark.slow
 def test_every_event_is_delivered_or_counted_as_lost() -> None:
     """EVENT-1 and EVENT-2: random publications and readers, against a list of all events."""
     random = Random(5)
@@ -133,6 +134,7 @@ def test_every_event_is_delivered_or_counted_as_lost() -> None:
             assert [entry.id for entry in got] == sorted({entry.id for entry in got}), "EVENT-2"
 
 
+@pytest.mark.slow
 def test_retained_events_are_delivered_or_counted_also_when_they_end() -> None:
     """EVENT-2, as above, with retention, priorities and Clear."""
     random = Random(6)
@@ -196,6 +198,7 @@ def test_one_side_takes_over_the_events_of_the_other() -> None:
     assert ids(here.subscribe(0, "c", ("*",), None)) == [1, 3, 4]
 
 
+@pytest.mark.slow
 def test_a_new_subscriber_gets_all_that_is_retained() -> None:
     """Also when there are more events than may wait for it. Events that end in the meantime are counted."""
     engine, count = EventEngine(), 5 * subscriber.WAITING
@@ -308,6 +311,7 @@ def test_after_a_time_without_a_quorum_the_ids_go_on() -> None:
     assert not isinstance(found[0], Lost)
 
 
+@pytest.mark.slow
 def test_sides_that_separate_again_and_again_use_different_ids() -> None:
     """Random partitions of three nodes. No id stands for two events."""
     random = Random(3)

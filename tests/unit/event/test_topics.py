@@ -53,6 +53,7 @@ def test_an_exact_subscription_has_no_wildcards(topic: str) -> None:
     assert received(topic, ["ab", "a[?]", topic], exact=True) == [topic]
 
 
+@pytest.mark.slow
 def test_an_exact_topic_may_have_the_full_length() -> None:
     """corrald sends the similar ones too, more than it sends ahead of the program."""
     topic = "?" * TOPIC_MAX

@@ -310,6 +310,7 @@ def follow(mounts, trail, call):
             trail = moved.trail
 
 
+@pytest.mark.slow
 def test_all_hosts_use_the_same_records_after_a_move_that_ends_at_any_write(mounts, monkeypatch):
     def raised(records):
         assert UUID in records.guests, "MOVE-4"

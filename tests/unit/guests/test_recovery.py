@@ -97,6 +97,7 @@ def test_the_rule_of_a_receiver_may_have_several_lines():
             expiry.parse(text)
 
 
+@pytest.mark.slow
 def test_each_way_to_the_host_is_refused(recover, tmp_path):
     devices = (
         DISK.format("raw", "/etc/shadow", "vdb"), DISK.format("raw", "swapfile", "vdb"),

@@ -53,6 +53,7 @@ def check_last(site, files):
     assert site.sender().verify() == str(point.path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(sized(8, 400)))
 def test_each_point_equals_its_snapshot_whatever_is_interrupted(site, seed):
     rng, files, made = Random(seed), {"a": b"", "b/it's [c]": NOISE[:99999]}, {}
@@ -282,6 +283,7 @@ def stream_of(*messages, version=1):
     return link.GREETING % version + b"".join(it if isinstance(it, bytes) else frame(it) for it in messages)
 
 
+@pytest.mark.slow
 def test_hostile_streams_are_refused(site):
     manifest = site.snapshot({"a": NOISE})
     site.sender().send()
@@ -315,6 +317,7 @@ def mutated(value, rng):
     return rng.choice((0, -1, BLOCK, CHUNK, 2 * CHUNK, 1 << 63, 1e300, "", "..", "é" * 200, b"", b"x", None, [], {}))
 
 
+@pytest.mark.slow
 def test_fuzzed_streams_end_in_a_point_or_in_an_error(site):
     for data in (NOISE[:9] * 20_000, NOISE[:7] * 20_000):
         site.snapshot({"a": data, "b/c": b"small"})

@@ -2,12 +2,15 @@
 
 from random import Random
 
+import pytest
+
 from corral import ProgramStatus
 from corral.api.host import STATUS_MAX
 from corral.guests.records import PAUSED, Finding, Host, Restart
 from corral.guests.status import GuestStatus, HostStatus, overview, pack
 
 
+@pytest.mark.slow
 def test_thousands_of_guests_fit_with_their_newest_restarts():
     rng = Random(0)
 

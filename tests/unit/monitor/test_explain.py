@@ -423,6 +423,7 @@ def test_a_lock_may_have_the_name_of_a_node_or_a_large_number(cluster, name):
     assert cause(cluster.explain(name)) == ("holder", 3, 30)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("pages", "end"), [(1, ("stopped", 2, 20)), (PAGES_MAX, ("not-known", 1, 10))])
 def test_a_wait_behind_a_crowd_is_found_or_reported_as_not_known(cluster, pages, end):
     for number in range(pages * PAGE_MAX + 100):
@@ -502,6 +503,7 @@ def test_a_user_of_the_group_sees_the_chain_without_the_state_of_the_holder(clus
     assert "use sudo" in report.lines[-1]
 
 
+@pytest.mark.slow
 def test_a_long_chain_and_a_crowd_are_bounded(cluster):
     for pid in range(10, 200):
         cluster.flock((1 + pid % 3, pid), pid, (1 + (pid + 1) % 3, pid + 1))

@@ -290,6 +290,7 @@ def test_rules_and_dashboard_use_metrics_that_exist():
     assert used <= names
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(shutil.which("promtool") is None, reason="needs promtool of Debian's prometheus")
 def test_the_alerts_fire_when_they_should_and_only_then(tmp_path):
     shutil.copy(PACKAGE / "rules.yml", tmp_path)

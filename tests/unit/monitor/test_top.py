@@ -156,6 +156,7 @@ def test_every_screen_fits(activity: Activity, size: tuple[int, int], table: str
         lines_of(troubled(), view, *size)
 
 
+@pytest.mark.slow
 @given(st.integers(1, 250), st.integers(1, 60), st.sampled_from(sorted(TABLES)))
 def test_no_size_of_a_window_is_too_odd(width: int, height: int, table: str) -> None:
     lines = draw(troubled(), Choices(table=TABLES[table]), width, height)
@@ -232,6 +233,7 @@ def test_keys_choose_what_is_shown() -> None:
     assert (view.help, view.table) == (False, FILES), "any key leaves the help"
 
 
+@pytest.mark.slow
 @given(st.text(), st.integers(0, 30))
 def test_a_text_is_cut_to_its_width(value: str, width: int) -> None:
     value = text.measurable(value)

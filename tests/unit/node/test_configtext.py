@@ -4,6 +4,7 @@ import subprocess
 import sys
 import tomllib
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -30,6 +31,7 @@ VALUES = st.recursive(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None, derandomize=True)
 @given(st.dictionaries(KEYS, VALUES, max_size=3))
 def test_every_table_is_read_back(table):
@@ -52,6 +54,7 @@ def test_the_tables_are_those_of_the_text_and_share_nothing_with_the_configurati
     assert found == schema.parse(TEXT, "cluster.toml") == schema.parse(dumps(found), "cluster.toml")
 
 
+@pytest.mark.slow
 def test_a_change_needs_no_tomlkit_for_a_file_that_corral_has_written():
     """The library tomlkit takes a second for the file of a large cluster."""
     program = """

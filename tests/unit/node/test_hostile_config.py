@@ -51,6 +51,7 @@ FILES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", FILES)
 def test_an_excessive_file_is_refused_in_one_sentence(name):
     text, cause = FILES[name]

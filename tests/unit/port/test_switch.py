@@ -106,6 +106,7 @@ class Network:
             member.received[event.session] += 1
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 def test_sessions_keep_their_promises():
     for seed in range(8):

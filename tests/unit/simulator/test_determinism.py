@@ -21,27 +21,32 @@ from tests.unit.simulator import story
 HERE = story.__name__
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(sized(2, 6)))
 def test_a_seed_takes_the_same_course_twice(seed: int) -> None:
     outcome = replay(seed, story.body, knobs=nasty(seed))
     assert outcome.events > 500
 
 
+@pytest.mark.slow
 def test_different_seeds_take_different_courses() -> None:
     assert len({run(seed, story.body).digest for seed in range(sized(2, 4))}) == sized(2, 4)
 
 
+@pytest.mark.slow
 def test_a_seed_takes_the_same_course_in_processes_with_other_hash_seeds() -> None:
     here = run(11, story.body)
     assert here.course == run_elsewhere(f"{HERE}:body", 11, hash_seed=1).course
     assert here.course == run_elsewhere(f"{HERE}:body", 11, hash_seed=2).course
 
 
+@pytest.mark.slow
 def test_the_iteration_of_a_set_is_detected_between_hash_seeds() -> None:
     courses = {run_elsewhere(f"{HERE}:hash_canary", 11, hash_seed=hash_seed).course for hash_seed in (1, 2)}
     assert len(courses) > 1
 
 
+@pytest.mark.slow
 def test_a_value_from_outside_is_detected_by_a_replay_that_shows_the_first_difference() -> None:
     with pytest.raises(NotDeterministic, match=r"entry \d+ is"):
         replay(11, story.chance_canary)

@@ -3,6 +3,8 @@
 from itertools import permutations
 from random import Random
 
+import pytest
+
 from corral.base.time import FOREVER
 from tests.support.models.registers import INITIAL, Operation, complaint
 
@@ -34,6 +36,7 @@ def by_search(history: list[Operation]) -> bool:
     return False
 
 
+@pytest.mark.slow
 def test_it_agrees_with_a_search_through_every_order() -> None:
     rng = Random(7)
     verdicts = {True: 0, False: 0}

@@ -188,6 +188,7 @@ def test_an_unreadable_superblock_is_replaced_by_its_copy() -> None:
     assert m.read("d/1") == b"1" * 5000
 
 
+@pytest.mark.slow
 def test_an_unreadable_block_of_a_journal_loses_no_commit() -> None:
     """Each block of a journal in turn is unreadable, after a crash and after an unmount."""
     for crashed in (True, False):
@@ -436,6 +437,7 @@ def test_the_forged_filesystem_has_every_kind_of_block() -> None:
     assert {kind for kind, _ in forged.images().blocks} == set(forged.PARTS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "seeds", [range(4), pytest.param(range(4, sized(20, 100)), marks=pytest.mark.slow)], ids=["few", "more"]
 )

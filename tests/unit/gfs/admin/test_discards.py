@@ -313,6 +313,7 @@ def test_the_option_is_kept_for_the_next_mount_and_hidden_from_the_kernel() -> N
     assert parse(["discard,nodiscard"]) == MountOptions()
 
 
+@pytest.mark.slow
 def test_crashes_and_several_nodes_lose_nothing_with_the_option() -> None:
     assert any(len(data) > 4 * BLOCK and not any(data) for _, _, data in crash.record(6, 60).log)
     crash.run(6, operations=60, cuts=4)

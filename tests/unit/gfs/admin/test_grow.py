@@ -145,6 +145,7 @@ def test_a_disk_that_fails_in_the_new_area_leaves_the_mount_working() -> None:
     m.unmount_clean()
 
 
+@pytest.mark.slow
 def test_power_lost_at_every_write_leaves_a_whole_grow_or_none() -> None:
     """The new area contains an earlier filesystem, and the second grow overwrites the first one's copy."""
     m = small()

@@ -72,6 +72,7 @@ def test_a_filesystem_gets_128_journals_also_in_an_area_that_was_added(made: int
     m.unmount_clean()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("made", "damaged"), [(22, 0), (30, 0), (22, 1), (22, 2), (30, 4)])
 def test_fsck_repairs_the_chain_of_slot_directories(made: int, damaged: int) -> None:
     m = Mounted(blocks=4096, journal_blocks=64, journals=made)
@@ -147,6 +148,7 @@ def test_only_what_can_be_is_added() -> None:
     m.unmount_clean()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(sized(1, 3)))
 def test_power_lost_at_any_moment_leaves_a_whole_journal_or_none(seed: int) -> None:
     """With torn blocks; also when a second journal is added, whose names go beside those of the first."""
@@ -195,6 +197,7 @@ def test_a_torn_master_directory_hides_no_journal() -> None:
     assert world.run(fsck.check(world, disk)).clean
 
 
+@pytest.mark.slow
 def test_fsck_ends_what_a_power_loss_cut_off() -> None:
     m = Mounted(blocks=4096, journal_blocks=64)
     m.run(m.volume.journal.checkpoint())
@@ -209,6 +212,7 @@ def test_fsck_ends_what_a_power_loss_cut_off() -> None:
         assert world.run(fsck.check(world, disk)).findings == [], cut
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("added", [1, 2])
 @pytest.mark.parametrize("name", ["master", "rindex", "journal0", "journal1"])
 def test_fsck_makes_system_blocks_anew_after_journals_were_added(name: str, added: int) -> None:
@@ -286,6 +290,7 @@ async def _wait(future: Any) -> Any:
     return await future
 
 
+@pytest.mark.slow
 def test_a_node_that_dies_while_it_adds_a_journal_leaves_a_whole_one_or_none() -> None:
     counts = set()
     for steps in range(15, 300, 13):

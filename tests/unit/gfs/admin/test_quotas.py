@@ -357,6 +357,7 @@ def cut_everywhere(m: Mounted, play: Callable[[], None], then: Callable[[], None
         m.run(check_counted(m.fs))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cuts", [6, pytest.param(sized(20, 80), marks=pytest.mark.slow)])
 def test_a_power_cut_during_the_commands(cuts: int) -> None:
     m = Mounted(4096)
@@ -375,6 +376,7 @@ def test_a_power_cut_during_the_commands(cuts: int) -> None:
     cut_everywhere(m, play, lambda: m.run(m.fs.switch_quotas(on=True)), cuts)
 
 
+@pytest.mark.slow
 def test_a_power_cut_during_work_at_the_limits(m: Mounted) -> None:
     m.run(set_limits(m.fs, m.run(make_tops(m.fs))))
     work = QuotaWork(m.fs, Random(2))

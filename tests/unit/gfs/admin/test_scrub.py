@@ -342,6 +342,7 @@ def test_one_scrub_runs_at_a_time_and_a_recent_one_is_not_repeated() -> None:
     assert [pair.run(scrub(each, weekly)).state for each in (pair.two, pair.one)] == ["finished", "recent"]
 
 
+@pytest.mark.slow
 def test_an_interrupted_scrub_resumes_with_its_findings_and_keeps_to_its_rate() -> None:
     m = Mounted()
     m.mkdir("many")

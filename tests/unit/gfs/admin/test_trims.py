@@ -199,6 +199,7 @@ def test_plant_a_trim_that_trusts_the_bitmaps(patch: pytest.MonkeyPatch) -> None
     patch.setattr("corral.gfs.admin.crosscheck._touches", lambda *_: False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("writer", ["one", "two", "alone"])
 def test_files_that_change_during_the_crosscheck_are_no_damage(writer: str) -> None:
     async def change(_blocks: int) -> None:

@@ -98,6 +98,7 @@ def test_a_write_under_way_keeps_its_bytes() -> None:
     assert m.read("file") == b"b" * 9000 + b"a" * (BUFFER - 9000)
 
 
+@pytest.mark.slow
 def test_no_file_and_no_block_shows_the_earlier_bytes_of_a_buffer() -> None:
     rng, m, model = Random(1), Mounted(), bytearray()
     m.touch("file")
@@ -141,6 +142,7 @@ def test_a_stream_reaches_the_disk_in_aligned_buffers() -> None:
     assert sum(unaligned) < BUFFER
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [50_000, 128 << 10, MIB])
 def test_a_stream_reads_each_block_once_and_several_at_a_time(size: int) -> None:
     m, handle, content = stored(40 * MIB)
@@ -169,6 +171,7 @@ def test_a_failed_read_ahead_gives_its_error_to_the_reader_and_caches_nothing() 
     assert m.get(handle) == content
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("room", [0, 2 * MIB, cache.CLEAN_MAX])
 def test_a_stream_sees_changes_that_overtake_its_read_ahead(room: int, monkeypatch: pytest.MonkeyPatch) -> None:
     m, handle, content = stored(12 * MIB)

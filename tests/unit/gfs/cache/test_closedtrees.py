@@ -35,6 +35,7 @@ def test_an_inventory_keeps_no_counts_that_it_has_read():
     assert not families(m)
 
 
+@pytest.mark.slow
 def test_many_snapshots_keep_few_extents_in_memory(monkeypatch):
     monkeypatch.setattr(closedtrees, "NODES_MAX", 5)
     m, guests = Mounted(8192), "abc"

@@ -30,18 +30,21 @@ def held_after(call: str, *names: bytes, state: int, files: int = FILES, listed:
     return held
 
 
+@pytest.mark.slow
 def test_the_glocks_of_files_beside_are_asked_for_together() -> None:
     alone = held_after("lookup", b"f1", state=SH)
     assert alone <= 3, "one file is no walk: itself, its directory and the root"
     assert held_after("lookup", b"f1", b"f2", state=SH) == alone + 1 + BESIDE_MAX
 
 
+@pytest.mark.slow
 def test_a_process_that_removes_the_files_of_another_node_gets_their_glocks_together() -> None:
     alone = held_after("unlink", b"f1", state=EX)
     removed = held_after("unlink", b"f1", b"f2", state=EX)
     assert alone + BESIDE_MAX <= removed <= alone + 1 + BESIDE_MAX
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 @pytest.mark.parametrize(("call", "state"), [("lookup", SH), ("unlink", EX)])
 def test_in_a_large_directory_only_its_own_order_is_a_walk(
@@ -56,6 +59,7 @@ def test_in_a_large_directory_only_its_own_order_is_a_walk(
     assert held_after(call, *ordered[:2], state=state, files=files) > alone + 10
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 @pytest.mark.parametrize(("call", "state"), [("lookup", SH), ("unlink", EX)])
 def test_after_a_listing_the_order_of_inode_numbers_is_a_walk_too(
@@ -71,6 +75,7 @@ def test_after_a_listing_the_order_of_inode_numbers_is_a_walk_too(
     assert held_after(call, first, second, state=state, files=files, listed=True) > alone + 10
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 def test_a_batch_is_as_large_if_a_part_of_the_names_was_listed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(prefetch, "ANY_ORDER_MAX", 10)

@@ -180,6 +180,7 @@ def writes_to_views(source):
     ]
 
 
+@pytest.mark.slow
 def test_only_the_events_of_the_view_change_its_state():
     assert writes_to_views("inode.view.size_min = 0\nother.caches |= True\nview.lookups\nself.epoch = 1") == [1, 2]
     files = sorted((Path(corral.__file__).parent / "gfs").rglob("*.py"))

@@ -89,6 +89,7 @@ class Tree:
             assert (found.number, found.formal) == (self.model[name], self.model[name] + 5)
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 def test_random_names_come_and_go() -> None:
     rng = Random(1)
@@ -109,6 +110,7 @@ def test_random_names_come_and_go() -> None:
     assert tree.directory.depth >= 4
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 def test_the_table_leaves_the_dinode_and_chains_end_the_growth(monkeypatch: pytest.MonkeyPatch) -> None:
     """With a small table limit the same code reaches table blocks and chains."""

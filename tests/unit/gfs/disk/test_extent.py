@@ -156,6 +156,7 @@ def test_random_growth_and_shrinking(limits: tuple[int, int], monkeypatch: pytes
                 assert model.get(logical + at, 0) == (physical + at if physical else 0)
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 @pytest.mark.parametrize("seed", range(3))
 def test_a_range_needs_only_its_own_nodes(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:

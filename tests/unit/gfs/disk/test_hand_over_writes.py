@@ -102,6 +102,7 @@ def test_other_changes_pass_only_with_their_transaction() -> None:
     assert pair.crashes(len(pair.log), 1) == {LARGE}
 
 
+@pytest.mark.slow
 def test_an_fsync_waits_for_a_hand_over_that_has_taken_its_changes() -> None:
     for steps in range(12):
         pair = Recorded(LARGE)
@@ -158,6 +159,7 @@ def names_in_turn(pair: Recorded) -> list[int]:
     return marks
 
 
+@pytest.mark.slow
 def test_a_loss_of_power_undoes_the_blocks_of_a_torn_commit() -> None:
     pair = Recorded(LARGE)
     marks = names_in_turn(pair)

@@ -188,6 +188,7 @@ def test_handing_over_leaves_nothing_to_replay(b: Bench, together: int, monkeypa
     assert 100 not in b.replay()
 
 
+@pytest.mark.slow
 def test_the_ring_goes_round_and_every_prefix_can_be_replayed() -> None:
     b = Bench()
     rng = Random(4)

@@ -133,6 +133,7 @@ def test_a_filesystem_with_large_groups_grows_and_is_trimmed() -> None:
     m.unmount_clean()
 
 
+@pytest.mark.slow
 def test_every_cut_of_reservations_leaves_right_bitmaps() -> None:
     m, rng = Mounted(crash.BLOCKS, bitmaps=4), Random(1)
     m.touch("image")
@@ -185,6 +186,7 @@ def test_plant_only_the_header_is_journaled(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Volume, "touch_group", lambda self, rgrp: self.journal.add(rgrp.changes()[-1]))
 
 
+@pytest.mark.slow
 def test_truncations_that_have_waited_together_do_not_overflow_the_journal(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each file has a group of its own, and its truncation changes all 32 bitmaps."""
     m, files = on_sparse_disk(2080 * 120, bitmaps=32, rgrp_blocks=2048), []

@@ -129,6 +129,7 @@ def in_the_way(kind, start, end, theirs):
     return kind != F_UNLCK and theirs[0] <= end and start <= theirs[1] and F_WRLCK in (kind, theirs[2])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_random_histories_go_as_in_the_kernel(tmp_path, seed):
     """Which of several that wait for the same bytes comes first, and which of several blockers the kernel follows to
@@ -183,6 +184,7 @@ def test_random_histories_go_as_in_the_kernel(tmp_path, seed):
         kernel.end()
 
 
+@pytest.mark.slow
 def test_the_kernel_refuses_the_same_cycle(tmp_path):
     kernel, ours = Kernel(tmp_path / "file", (1, 2, 3)), Ours()
     try:

@@ -7,6 +7,8 @@ also while it waits. That opens and closes cycles while the engine asks for them
 from heapq import heappop, heappush
 from random import Random
 
+import pytest
+
 from corral.base.engine import TICK, Received
 from corral.base.ids import MemberId
 from corral.base.time import MILLISECOND, SECOND
@@ -156,5 +158,6 @@ def play(seed: int) -> int:
     return model.deadlocks
 
 
+@pytest.mark.slow
 def test_each_cycle_ends_and_no_other_wait() -> None:
     assert sum(play(seed) for seed in range(60)) > 200

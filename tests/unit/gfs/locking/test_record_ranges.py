@@ -301,6 +301,7 @@ def lock_many(mounts: Mounts, count: int) -> None:
     assert mounts.lock(1, 0, OFFSET_MAX) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 def test_the_work_grows_as_the_number_of_ranges(make: Callable[..., Mounts]) -> None:
     calls = []

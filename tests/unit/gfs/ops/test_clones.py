@@ -351,6 +351,7 @@ async def cancel(call: Any, at: int) -> bool:
     return await Cancelled(call, at)
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 def test_a_cancelled_clone_or_copy_leaves_no_lock_and_no_wrong_count(monkeypatch: pytest.MonkeyPatch) -> None:
     async def work(reader: int, writer: int) -> None:
@@ -404,6 +405,7 @@ def test_a_whole_clone_that_exceeds_its_quota_leaves_nothing(size: int) -> None:
     m.unmount_clean()
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 def test_a_whole_clone_is_empty_after_a_commit_and_a_crash_in_any_of_its_waits(monkeypatch: pytest.MonkeyPatch) -> None:
     m = fragmented(monkeypatch)

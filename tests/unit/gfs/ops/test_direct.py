@@ -19,6 +19,7 @@ from tests.support.plants.gfs_plants import withdraw_without_a_drain
 from tests.support.plants.source import rewrite
 
 
+@pytest.mark.slow
 def test_direct_requests_beside_everything_that_ends_a_grant():
     assert sum(direct.run(seed)["operations"] for seed in range(2)) > 100
 

@@ -125,6 +125,7 @@ def test_the_skipped_groups_are_read_only_once():
     assert reads <= 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", ["unmount", "withdraw"])
 def test_the_count_of_the_skipped_groups_ends_with_the_mount(end):
     filled = Filled().fill(range(400))
@@ -138,6 +139,7 @@ def test_the_count_of_the_skipped_groups_ends_with_the_mount(end):
     assert sum(rgrp.counted for rgrp in filesystem.volume.rgrps) < 300
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(sized(1, 4)))
 def test_a_search_fails_only_when_every_group_is_full(seed):
     filled, rng = Filled(seed), Random(seed)
@@ -151,6 +153,7 @@ def test_a_search_fails_only_when_every_group_is_full(seed):
             filled.search()
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 @pytest.mark.parametrize("seed", range(sized(1, 3)))
 def test_a_new_mount_does_not_collect_the_last_blocks_of_full_groups(seed, monkeypatch):

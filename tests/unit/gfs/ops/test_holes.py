@@ -29,6 +29,7 @@ def fallocate(m: Mounted, path: str, offset: int, length: int, mode: int) -> Non
         m.close(handle)
 
 
+@pytest.mark.slow
 def test_random_calls_agree_with_a_model(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(extent, "ROOT_ITEMS", 4)
     monkeypatch.setattr(extent, "NODE_ITEMS", 6)

@@ -27,6 +27,7 @@ DIRECT = O_RDWR | O_DIRECT
 PUNCH = FALLOC_PUNCH_HOLE | FALLOC_KEEP_SIZE
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 def test_guests_on_clones_beside_everything_else():
     assert sum(images.run(seed, cuts=2)["operations"] for seed in range(2)) > 100
@@ -240,6 +241,7 @@ def test_the_search_for_last_references_leaves_what_another_file_has():
     m.unmount_clean()
 
 
+@pytest.mark.slow
 def test_a_clone_of_many_extents_has_them_all_whichever_are_shared_already(monkeypatch):
     monkeypatch.setattr(extent, "ROOT_ITEMS", 4)
     monkeypatch.setattr(extent, "NODE_ITEMS", 6)

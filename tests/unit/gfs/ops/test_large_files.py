@@ -54,6 +54,7 @@ def damage_node(m: Mounted, index: int) -> tuple[int, int]:
     return first, min((logical for logical in extents.root.starts if logical > first), default=END)
 
 
+@pytest.mark.slow
 def test_stat_read_write_and_seek_read_one_node_at_most(m: Mounted) -> None:
     device = m.volume.device
     before = device.reads
@@ -144,6 +145,7 @@ def test_fsck_completes_a_removal_that_a_damaged_node_has_stopped(m: Mounted) ->
     m.unmount_clean()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", [-10, 10])
 def test_fsck_corrects_an_index_entry_that_hides_extents(m: Mounted, change: int) -> None:
     before = m.read("image")
@@ -159,6 +161,7 @@ def test_fsck_corrects_an_index_entry_that_hides_extents(m: Mounted, change: int
     m.unmount_clean()
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 @pytest.mark.parametrize("seed", range(sized(1, 4)))
 def test_every_operation_loads_what_it_needs(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -222,6 +225,7 @@ def test_a_damaged_table_block_of_a_removed_directory_is_reported() -> None:
     assert m.check().clean
 
 
+@pytest.mark.slow
 def test_a_lookup_reads_one_block_of_the_hash_table() -> None:
     m, wide, names = wide_directory()
     m.remount()

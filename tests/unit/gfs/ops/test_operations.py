@@ -206,6 +206,7 @@ def test_two_names_of_one_file_rename_to_nothing(m: Mounted) -> None:
     assert sorted(m.ls("/")) == ["a", "b"]
 
 
+@pytest.mark.slow
 def test_a_big_directory_grows_leaves_and_shrinks(m: Mounted) -> None:
     m.mkdir("d")
     names = [f"file-number-{number:05}" for number in range(1500)]
@@ -611,6 +612,7 @@ def test_a_forged_handle_leads_to_no_file(m: Mounted) -> None:
 # --- a full filesystem -----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_direct_write_that_does_not_fit_is_an_error(m: Mounted) -> None:
     """The kernel makes EIO of a short one by libaio or io_uring."""
     m.touch("image")

@@ -147,6 +147,7 @@ def test_a_preparation_ends_although_another_node_takes_a_file_again_and_again(n
     guest.finish()
 
 
+@pytest.mark.slow
 def test_a_long_sequential_change_is_no_small_rest_and_no_single_hold(monkeypatch):
     guest = Guest()
     guest.prepare()

@@ -47,6 +47,7 @@ def write_directly(m: Mounted, inode, block: int, content: bytes) -> None:
     held(m, m.fs.content.thin.mark_written, inode, block, block + 1)
 
 
+@pytest.mark.slow
 def test_units_that_are_filled_in_random_order_end_as_one_extent_each() -> None:
     m = used_disk()
     inodes = [image(m, name, 4 * UNIT) for name in "ab"]

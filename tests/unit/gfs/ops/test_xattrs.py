@@ -28,6 +28,7 @@ def get(m, ino, name):
     return m.run(m.fs.getxattr(ino, name))
 
 
+@pytest.mark.slow
 def test_attributes_follow_the_model_on_all_nodes_and_after_each_crash():
     assert attributes.run(1, 15)["cuts"] > 3
 

@@ -87,6 +87,7 @@ def test_a_lost_superblock_is_found_in_its_copy(m: Mounted) -> None:
     repaired(m)
 
 
+@pytest.mark.slow
 def test_a_copy_of_the_superblock_with_too_many_journals_prevents_no_repair(m: Mounted) -> None:
     right = m.volume.superblock
     m.mount()
@@ -108,6 +109,7 @@ def test_without_any_superblock_it_is_refused(m: Mounted) -> None:
         m.check()
 
 
+@pytest.mark.slow
 def test_no_node_can_mount_during_a_repair(m: Mounted) -> None:
     """Otherwise the repair marks the blocks of files that this node writes as free."""
     corrupt(m, block_of(m, "d"))
@@ -179,6 +181,7 @@ def test_a_damaged_file_costs_that_file_only(m: Mounted) -> None:
     assert m.ls("d/sub") == []
 
 
+@pytest.mark.slow
 def test_children_of_a_lost_directory_come_to_lost_and_found(m: Mounted) -> None:
     small = block_of(m, "d/sub/small")
     d = block_of(m, "d")
@@ -196,6 +199,7 @@ def test_children_of_a_lost_directory_come_to_lost_and_found(m: Mounted) -> None
     assert m.stat("big").nlink == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("damaged", ["dinode", "leaf", "type"])
 def test_a_damaged_root_directory_costs_no_file(m: Mounted, damaged: str) -> None:
     """The root must stay in use, because the files that lose their names get new ones below it."""
@@ -224,6 +228,7 @@ def test_a_damaged_root_directory_costs_no_file(m: Mounted, damaged: str) -> Non
     m.unmount_clean()
 
 
+@pytest.mark.slow
 def test_a_damaged_leaf_costs_only_the_names_in_it(m: Mounted) -> None:
     d = block_of(m, "d")
     m.ruin(loaded(m, d).directory.pointers[0])
@@ -273,6 +278,7 @@ def test_no_leaf_is_replaced_in_a_block_that_only_the_bitmap_calls_free(m: Mount
     assert m.read("d/data") == b"d" * 300_000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("damaged", [0, 1, 10])
 def test_a_damaged_table_block_costs_no_name(m: Mounted, damaged: int) -> None:
     """The hashes of the long names begin alike, so the table becomes large. The leaf with the upper half of all hashes
@@ -295,6 +301,7 @@ def test_a_damaged_table_block_costs_no_name(m: Mounted, damaged: int) -> None:
     m.unmount_clean()
 
 
+@pytest.mark.slow
 def test_a_damaged_extent_node_leaves_a_hole(m: Mounted) -> None:
     m.mount()
     m.touch("image")
@@ -334,6 +341,7 @@ def test_wrong_link_counts_and_parents(m: Mounted) -> None:
     repaired(m)
 
 
+@pytest.mark.slow
 def test_two_files_with_the_same_blocks_are_named_and_divided(m: Mounted) -> None:
     big, small = block_of(m, "big"), block_of(m, "d/f7")
     content = bytes(m.disk.content[big * BLOCK : (big + 1) * BLOCK])
@@ -380,6 +388,7 @@ def test_a_damaged_journal_is_discarded_by_repair_only(m: Mounted) -> None:
     repaired(m)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["statfs", "inum", "quota", "statfs_change0", "inum_range0", "quota_change1"])
 def test_a_system_file_that_cannot_be_read_is_made_anew(m: Mounted, name: str) -> None:
     """If a repair removed its name, no node could mount any more."""
@@ -396,6 +405,7 @@ def test_a_system_file_that_cannot_be_read_is_made_anew(m: Mounted, name: str) -
     m.unmount_clean()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["master", "rindex", "journal0", "journal1", "the rindex itself"])
 def test_a_system_block_that_never_changes_is_made_anew(m: Mounted, name: str) -> None:
     """No node can mount with one of them damaged. The repair also keeps the changes in the journal."""
@@ -431,6 +441,7 @@ def test_formal_numbers_in_use_are_not_given_out_again(m: Mounted) -> None:
     repaired(m)
 
 
+@pytest.mark.slow
 def test_no_power_loss_while_a_journal_is_discarded_brings_its_beginning_back(m: Mounted) -> None:
     """Otherwise a replay would overwrite later changes of other nodes."""
     m.mount()
@@ -469,6 +480,7 @@ def test_an_unclean_journal_is_replayed_by_repair(m: Mounted) -> None:
     m.unmount_clean()
 
 
+@pytest.mark.slow
 def test_a_check_sees_what_a_replay_would_make_of_a_checkpoint_cut_short(m: Mounted) -> None:
     """Else half the directory counts as lost, though nothing is."""
     m.mount()
@@ -485,6 +497,7 @@ def test_a_check_sees_what_a_replay_would_make_of_a_checkpoint_cut_short(m: Moun
     repaired(m)
 
 
+@pytest.mark.slow
 def test_a_damaged_header_of_an_empty_group_is_written_anew(m: Mounted) -> None:
     empty = [rgrp.number for rgrp in m.volume.rgrps if rgrp.number > block_of(m, "big")][-1]
     corrupt(m, empty)

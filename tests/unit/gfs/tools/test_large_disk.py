@@ -45,6 +45,7 @@ class SampledDisk(SparseDisk):
         await super().write(offset, buffers)
 
 
+@pytest.mark.slow
 def test_bitmaps_in_memory_do_not_grow_with_the_disk() -> None:
     world: Any = World()
     disk: Any = SampledDisk(GROUPS * 257)

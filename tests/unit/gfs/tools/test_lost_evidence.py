@@ -84,6 +84,7 @@ def test_the_old_image_of_a_lost_dinode_hides_no_later_file() -> None:
     assert CONTENT in repaired(m, journal | dict.fromkeys(lost, fmt.ZERO_BLOCK)).values()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("witness", ["fsid", "bitmap", "journal"])
 def test_a_file_that_has_lost_a_write_hides_no_later_dinode(witness: str) -> None:
     m = Mounted(4096)
@@ -134,6 +135,7 @@ def test_a_name_in_a_found_directory_contradicts_a_bitmap_if_the_totals_are_lost
     assert repaired(m, old | root).get(f"/lost+found/#{directory}/file") == b"small"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("commits", [1, 45, 70])
 @pytest.mark.parametrize("lost", ["dinode", "node"])
 def test_an_added_journal_is_replayed_without_its_extents(lost: str, commits: int) -> None:
@@ -157,6 +159,7 @@ def test_an_added_journal_is_replayed_without_its_extents(lost: str, commits: in
     assert [index for index in range(commits) if files.get(f"/file{index}") != CONTENT[:5000]] == []
 
 
+@pytest.mark.slow
 def test_the_search_for_a_journal_takes_no_image_from_the_data_between_its_blocks() -> None:
     m = Mounted(4096)
     m.write("file", b"right")
@@ -221,6 +224,7 @@ def test_a_header_in_a_damaged_old_commit_shows_that_the_bitmap_is_outdated() ->
     assert repaired(m, old | dict.fromkeys(lost, fmt.ZERO_BLOCK)).get("/file") == CONTENT
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_bitmap", [True, False])
 def test_the_image_of_a_removed_dinode_takes_nothing_from_the_file_in_its_block(has_bitmap: bool) -> None:
     m = Mounted(4096)
@@ -240,6 +244,7 @@ def test_the_image_of_a_removed_dinode_takes_nothing_from_the_file_in_its_block(
     assert repaired(m, journal | {lost: fmt.ZERO_BLOCK}).get("/file") == content
 
 
+@pytest.mark.slow
 def test_a_journal_that_a_repair_has_replaced_is_not_replayed_again() -> None:
     m = Mounted(4096)
     slot = m.run(m.fs.add_journals(1)) - 1
@@ -289,6 +294,7 @@ def test_the_leaves_below_a_lost_node_are_searched_beyond_the_damaged_group(monk
     assert content in repaired(m, old | lost).values()
 
 
+@pytest.mark.slow
 def test_a_dinode_that_only_a_damaged_journal_has_is_in_doubt() -> None:
     """The next owner of its blocks is lost, so no file contradicts it."""
     m = Mounted(4096)
@@ -336,6 +342,7 @@ def test_a_wide_search_gives_no_old_name_to_a_removed_file() -> None:
     assert [path for path in files if not path.startswith("/lost+found")] == ["/log"]
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 @pytest.mark.parametrize("kind", [fmt.DINODE, fmt.LEAF, fmt.EXTENT_NODE, fmt.RGRP])
 def test_one_destroyed_block_needs_no_wide_search(kind: int, monkeypatch: pytest.MonkeyPatch) -> None:

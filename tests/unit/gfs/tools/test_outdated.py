@@ -102,6 +102,7 @@ def test_a_file_that_may_be_forged_loses_only_its_contested_blocks() -> None:
     assert m.repaired(old | dict.fromkeys(lost, fmt.ZERO_BLOCK))[1][f"/lost+found/#{number}"].count(b"B") == 188 * BLOCK
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_totals", [True, False])
 def test_an_old_bitmap_vouches_for_no_dinode_that_a_guest_has_written(has_totals: bool) -> None:
     m = Lun()
@@ -543,6 +544,7 @@ def test_a_lost_file_that_only_the_total_of_inodes_shows_is_reported(path: str) 
     assert m.repaired(old | dict.fromkeys([m.number("d"), m.number(path)], fmt.ZERO_BLOCK))[0].unnamed, "GFS-145"
 
 
+@pytest.mark.slow
 def test_an_image_from_before_a_repair_is_no_last_version_when_the_totals_are_lost(monkeypatch):
     monkeypatch.undo()
     m = Lun()

@@ -27,6 +27,7 @@ def replace_image(m: Lun) -> int:
     return number
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_in_journal", [True, False])
 def test_the_leaves_of_a_removed_image_stay_out_of_the_next_one(is_in_journal: bool) -> None:
     m = Lun()
@@ -63,6 +64,7 @@ def test_a_mount_refuses_the_leaf_of_a_removed_image() -> None:
         m.read("new")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_shared", [False, True])
 @pytest.mark.parametrize("other", ["living", "removed", "lost"])
 @pytest.mark.parametrize("damage", ["lost write", "lost dinode"])
@@ -168,6 +170,7 @@ def pass_block_on(m: Lun, *, is_shared: bool = False) -> tuple[int, bytes]:
     return leaf, old
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_shared", [False, True])
 def test_a_late_change_of_a_file_does_not_confirm_its_leaves(is_shared: bool) -> None:
     m = Lun()
@@ -207,6 +210,7 @@ def test_all_clones_of_a_block_with_too_many_references_are_named() -> None:
     assert named(m.repaired({number: old})[0], "possibly old") == {"/first", "/second"}
 
 
+@pytest.mark.slow
 def test_an_old_leaf_with_a_higher_generation_changes_no_sound_file() -> None:
     """A leaf that is freed and allocated again begins with generation 1."""
     m = Lun()
@@ -240,6 +244,7 @@ def test_a_found_file_brings_its_outdated_group_into_the_search() -> None:
     assert b"B" in files.values(), "GFS-106"
 
 
+@pytest.mark.slow
 def test_a_removed_file_that_a_search_finds_takes_no_name_from_a_later_one() -> None:
     m = Lun()
     m.mkdir("guests")
@@ -256,6 +261,7 @@ def test_a_removed_file_that_a_search_finds_takes_no_name_from_a_later_one() -> 
     assert any(path.endswith("/image") for path in m.repaired(lost | {removed: old})[1]), "GFS-106"
 
 
+@pytest.mark.slow
 def test_an_image_from_before_a_repair_is_not_taken_for_the_last_one() -> None:
     """A repair writes no journal. The first one moves the extents to a new leaf."""
     m = Lun()
@@ -349,6 +355,7 @@ def test_a_removed_file_whose_dinode_had_a_later_file_gets_no_name_back(witness:
     assert [path for path, content in files.items() if b"B" in content] == [f"/lost+found/#{number}"], "GFS-144"
 
 
+@pytest.mark.slow
 def test_a_node_of_a_lost_file_among_its_data_shows_an_old_version() -> None:
     """The search reads no claimed block, so only the journal leads to that node."""
     m = Lun()
@@ -370,6 +377,7 @@ def test_a_node_of_a_lost_file_among_its_data_shows_an_old_version() -> None:
     assert "/image" not in set(files), "GFS-144"
 
 
+@pytest.mark.slow
 def test_a_file_that_lacks_a_node_is_in_doubt_if_commits_are_lost() -> None:
     """These commits have given the node and some data to another file. No bitmap in its place shows that."""
     m = Lun()
@@ -388,6 +396,7 @@ def test_a_file_that_lacks_a_node_is_in_doubt_if_commits_are_lost() -> None:
     assert not files.get("/image", b"").count(b"B"), "GFS-144"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("witness", ["image", "other"])
 @pytest.mark.parametrize("extents", [20, 200])
 def test_the_remains_of_lost_commits_show_that_a_whole_tree_is_outdated(witness: str, extents: int) -> None:
@@ -428,6 +437,7 @@ def test_a_bitmap_that_a_repair_has_rebuilt_is_newer_than_its_old_commits() -> N
     assert not files.get("/image", b"").strip(b"A\0"), "GFS-144"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_in_run", [True, False])
 def test_a_journal_shows_that_a_found_dinode_without_the_fsid_is_not_forged(is_in_run: bool) -> None:
     """An outdated file claims its blocks, and neither a name nor a bitmap is left of it."""
@@ -451,6 +461,7 @@ def test_a_journal_shows_that_a_found_dinode_without_the_fsid_is_not_forged(is_i
     assert b"B" * 20 * BLOCK in files.values(), "GFS-106"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["lost", "in a directory", "in a leaf"])
 def test_a_contested_dinode_without_the_fsid_needs_a_genuine_name(name: str) -> None:
     m = Lun(journal_blocks=128)
@@ -481,6 +492,7 @@ def test_a_contested_dinode_without_the_fsid_needs_a_genuine_name(name: str) -> 
     assert any((each.code, each.block) == ("inode", number) for each in report.findings) == (name == "lost")
 
 
+@pytest.mark.slow
 def test_the_image_of_a_removed_dinode_does_not_replace_the_leaf_of_a_found_file() -> None:
     m = Lun(journal_blocks=128)
     m.mkdir("d")
@@ -662,6 +674,7 @@ def test_a_journal_without_its_end_takes_no_file_of_a_damaged_filesystem_back() 
 # --- the checkers of `make test-repair` -------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_the_checkers_accept_the_repair_of_two_lost_writes() -> None:
     """One image has given its blocks to a third file, and the other one has grown."""
     m = Lun()

@@ -38,6 +38,7 @@ def repair(m: Mounted, **options) -> check.Report:
     return m.run(check.check(m.world, m.disk, repair=True, **options))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (4, 8, 13, 33, 1015))])
 def test_random_damage(seed: int) -> None:
     wrecks.run(seed)
@@ -141,6 +142,7 @@ def test_a_repair_brings_back_what_is_intact() -> None:
     assert files_in(m) >= {b"29", *(b"%d" % index * 9000 for index in range(5))}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_file", [True, False])
 def test_a_power_failure_at_each_write_of_a_repair_loses_nothing_more(has_file: bool) -> None:
     """With the undo file, the next repair reports the losses again, and its undo leads back to the first state."""
@@ -167,6 +169,7 @@ def test_a_power_failure_at_each_write_of_a_repair_loses_nothing_more(has_file: 
         assert files_in(again) == expected, "GFS-103"
 
 
+@pytest.mark.slow
 def test_a_power_failure_at_each_write_of_an_undo_lets_it_be_repeated() -> None:
     m, file = damaged(), check.MemoryUndo()
     before = bytes(m.disk.content)
@@ -330,6 +333,7 @@ def test_the_middle_superblock_is_found_on_a_device_that_has_grown() -> None:
     assert files_in(m) == {b"content"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lost", [17, 1100])
 def test_a_superblock_is_rebuilt_from_the_groups(lost: int) -> None:
     """With the first group, everything is gone that shows the time of mkfs and the uuid."""
@@ -480,6 +484,7 @@ def test_a_disguised_name_has_the_length_and_the_hash_of_the_name() -> None:
 # --- planted bugs -----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_dump_has_the_same_findings_and_no_data() -> None:
     wreck = Wreck(aged(1), Random(1))
     wreck.damage("zeros", min(wreck.old.model.directories))

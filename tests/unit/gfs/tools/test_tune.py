@@ -41,6 +41,7 @@ def test_an_impossible_name_changes_nothing() -> None:
     assert m.disk.content == before
 
 
+@pytest.mark.slow
 def test_after_a_power_failure_it_has_one_identity_and_all_files() -> None:
     m = crashed()
     state = bytearray(m.disk.content)
