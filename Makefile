@@ -12,7 +12,7 @@ BODY ?= mounts.shared
 SEED ?= 1
 SECONDS ?= $(if $(filter fuzz,$(MAKECMDGOALS)),60,600)
 
-.PHONY: help install check lint types layers unit test test-changed test-quick test-engines test-nodes test-slow test-kernels test-year test-repair packages test-tools test-wheel test-wheel-nodes test-wheel-engines test-libraries stories costs sim campaign campaign-report dlm-model plants fuzz demo interrupts linear oracle providers soak test-compiled test-installed test-deb test-versions test-clusters test-san test-san-all test-san-kernel bench bench-dlm bench-group bench-ports bench-peers bench-vm bench-lockpeers bench-growth bench-restarts bench-ha bench-diff deb rpm site system clean
+.PHONY: help install check lint types layers unit test test-changed test-engines test-nodes test-slow test-kernels test-year test-repair packages test-tools test-wheel test-wheel-nodes test-wheel-engines test-rare test-lowest test-newest stories budgets costs sim campaign campaign-report dlm-model plants fuzz demo interrupts linear oracle providers soak test-compiled test-installed test-deb test-versions test-clusters test-san test-san-all test-san-kernel bench bench-dlm bench-group bench-ports bench-peers bench-vm bench-lockpeers bench-growth bench-restarts bench-ha bench-diff deb rpm site system clean
 
 help:  ## this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 16
@@ -27,7 +27,7 @@ $(STAMP): pyproject.toml $(wildcard src/corral/fuse/direct/*.[ch])
 
 install: $(STAMP)  ## create .venv and install corral with its tools
 
-LINTED := src tests bench debian rpm docs/site.py corral_build.py setup.py examples
+LINTED := src tests bench debian rpm docs corral_build.py setup.py examples
 lint: $(STAMP)  ## ruff: rules and format
 	$(BIN)/ruff check $(LINTED)
 	$(BIN)/ruff format --check $(LINTED)
@@ -38,16 +38,14 @@ types: $(STAMP)  ## mypy --strict
 layers: $(STAMP)  ## import-linter: imports go down only
 	$(BIN)/lint-imports --no-cache
 
-# The marker `slow` divides the tests, and so does their place: PROCESSES have real processes, KERNELS have a Linux in
-# user mode, tests/installed has new environments, tests/san has guests, and ENGINES is all the rest. So each test, also
-# one in a new file or directory, belongs to one target.
-PROCESSES := tests/integration tests/released tests/linear tests/conformance tests/year
-KERNELS := tests/oracle tests/tipc tests/clones
+# The marker `slow` divides the tests, and so does their place: PROCESSES have real processes, KERNELS have Linux's DLM or
+# TIPC, tests/installed has new environments, tests/san has guests, and ENGINES is all the rest. So each test, also one in
+# a new file or directory, belongs to one target.
+PROCESSES := tests/integration tests/released tests/linear tests/conformance tests/year tests/clones
+KERNELS := tests/oracle tests/tipc
 ENGINES := tests $(patsubst %,--ignore %,$(PROCESSES) $(KERNELS) tests/installed tests/san)
 PYTEST := $(BIN)/pytest --durations 10
-# In continuous integration, `test-libraries` runs the quick tests of these folders, and `test-wheel` runs the tests with
-# the marker `wheel`. The other targets leave both out there.
-REPEATED := $(addprefix tests/unit/,comm ipc participant real cli deploy localcluster monitor mount node)
+# In continuous integration, `test-wheel` runs the slow tests with the marker `wheel`.
 NOT_WHEEL := $(if $(filter true,$(CI)), and not wheel)
 
 unit: $(STAMP)  ## unit tests, scenarios, and the public surface against the released ones
@@ -55,28 +53,28 @@ unit: $(STAMP)  ## unit tests, scenarios, and the public surface against the rel
 
 check: lint types layers unit  ## what every commit passes: three minutes on two cores
 
-test: lint types layers test-quick  ## what a change must pass: `check`, and every other test without the marker `slow`
+test: $(STAMP)  ## `check`, and every other test without the marker `slow`: five minutes on two cores
+	$(MAKE) --no-print-directory --jobs=3 --keep-going test-nodes test-engines types lint layers
 
 BASE ?= HEAD
-test-changed: $(STAMP)  ## the tests that a change can affect, also the slow ones: [BASE=commit] [LIST=1] [ONLY=tests/unit] [OPTIONS='-n 0']
+test-changed: $(STAMP)  ## what a change must pass: the tests that it can affect, also the slow ones: [BASE=commit] [LIST=1] [ONLY=tests/unit] [OPTIONS='-n 0']
 	$(BIN)/python -m tests.support.changed --base $(BASE) $(if $(LIST),--list) $(ONLY:%=--only %) $(OPTIONS)
-
-test-quick: $(STAMP)
-	$(MAKE) --no-print-directory --jobs=2 --keep-going test-engines test-nodes
 
 # Real nodes often wait, so the other tests run at the same time, with a lower priority. Their output comes at their end.
 test-engines: LOG := $(VENV)/test-engines.log
 test-engines: $(STAMP)
-	@nice $(PYTEST) -n 2 --dist worksteal -m "not slow$(NOT_WHEEL)" $(ENGINES) $(if $(filter true,$(CI)),$(REPEATED:%=--ignore %)) > $(LOG) 2>&1; \
+	@nice $(PYTEST) -n 2 --dist worksteal -m "not slow" $(ENGINES) > $(LOG) 2>&1; \
 	status=$$?; cat $(LOG); exit $$status
 
 test-nodes: $(STAMP)
-	$(PYTEST) -n 4 --dist loadfile --no-loadscope-reorder -m "not slow$(NOT_WHEEL)" $(PROCESSES) $(KERNELS)
+	$(PYTEST) -n 3 --dist loadfile --no-loadscope-reorder -m "not slow" $(PROCESSES) $(KERNELS)
 
-test-slow: $(STAMP)  ## the slow tests of the engines: long simulations, planted bugs, fuzzing
+test-slow: $(STAMP)  ## the slow tests of the engines: simulations, planted bugs, fuzzing, costs
 	$(PYTEST) -n 2 --dist worksteal --timeout 3600 -m "slow$(NOT_WHEEL)" $(ENGINES)
 
-test-kernels: $(STAMP)  ## the slow tests with Linux's DLM, TIPC and FUSE, in user-mode kernels
+test-rare: test-kernels test-lowest  ## the slow tests of subjects that seldom change; continuous integration leaves them out
+
+test-kernels: $(STAMP)  ## the slow tests with Linux's DLM and TIPC, in user-mode kernels
 	$(PYTEST) -n 2 --dist worksteal -m slow $(KERNELS)
 
 .PHONY: test-clones test-direct
@@ -110,7 +108,7 @@ test-tools:  ## install every package that a test or the site needs (root; for a
 	$(MAKE) --no-print-directory install $(VENV)/.docs
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile pandas pyarrow libvirt-python
 
-stories: $(STAMP)  ## real processes and mounts under faults, as in `test`; and broken networks (namespaces, 90 seconds more)
+stories: $(STAMP)  ## real processes and mounts under faults, and broken networks (namespaces)
 	$(BIN)/pytest tests/integration/cluster/test_stories.py tests/integration/cluster/test_partitions.py
 
 packages: $(STAMP)  ## build the wheels and the Debian package that tests install, unless dist/tested has them for these sources
@@ -131,10 +129,14 @@ test-deb: $(STAMP)  ## the Debian package, installed in an empty Debian, upgrade
 	$(BIN)/pytest tests/installed/test_debian.py
 
 test-versions: $(STAMP)  ## unit tests with the lowest and the newest versions of the libraries, on the oldest and the newest Python here: TESTS="tests/unit/..."
-	$(BIN)/python -m tests.versions $(TESTS)
+	$(BIN)/python -m tests.versions lowest $(TESTS)
+	$(BIN)/python -m tests.versions newest $(TESTS)
 
-test-libraries: $(STAMP)  ## the part of `test-versions` that continuous integration runs: the code that uses the libraries most
-	$(BIN)/python -m tests.versions -m "not slow" $(REPEATED)
+test-lowest test-newest: $(STAMP)
+	$(BIN)/python -m tests.versions $(@:test-%=%) --short
+
+budgets: $(STAMP)  ## the CPU time of each folder of tests beside its budget, from the file that CORRAL_TIMES has named during the tests
+	$(BIN)/python -m tests.support.durations $(CORRAL_TIMES)
 
 costs: $(STAMP)  ## count the requests, messages, disk operations and calls of usual operations, and write bench/costs.md
 	$(BIN)/python -m tests.costs
@@ -220,7 +222,7 @@ bench-ha: $(STAMP)  ## the restart of protected guests, and the cost of 500 on a
 bench-dlm: $(STAMP)  ## what the lock engine costs, interpreted and compiled, beside one with nothing but locks
 	$(BIN)/python -m bench.wheel dlm
 
-bench-diff: $(STAMP)  ## the results in bench/results against the committed ones
+bench-diff: $(STAMP)  ## the results in bench/results against the committed ones, and against their targets
 	@$(BIN)/python -m bench.report --diff
 
 system:  ## install the Debian packages that tests and demo need

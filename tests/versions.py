@@ -1,8 +1,7 @@
-"""The tests with the lowest and the newest versions of the libraries: python -m tests.versions [arguments of pytest]
+"""Tests with other versions of the libraries: python -m tests.versions lowest|newest [--short | arguments of pytest]
 
 The lowest versions that pyproject.toml accepts run on the oldest Python that it accepts, the newest ones on the newest
-Python of this machine. The second run is skipped if that is the Python of the other tests. In continuous integration,
-the short form repeats only USERS in the second run, and installs no TOOLS.
+Python of this machine. `--short` selects the tests of the code that uses the libraries most, and installs no TOOLS.
 """
 
 import os
@@ -11,17 +10,14 @@ import subprocess
 import sys
 import tempfile
 import tomllib
-from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
 
 from tests.support import builds
-from tests.support.forms import LONG
 
 ROOT = Path(__file__).parents[1]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 OLDEST = (3, int(PROJECT["requires-python"].removeprefix(">=3.")))
 TESTS = ("tests/unit", "tests/oracle/test_oracle.py", "tests/scenario")
-SHORT = os.environ.get("CI") == "true" and not LONG
 TOOLS = ("ruff", "mypy", "import-linter", "coverage", "build", "pyzmq")
 # Together these tests use each library.
 USERS = (
@@ -31,6 +27,8 @@ USERS = (
     *(f"tests/unit/node/test_{name}.py" for name in ("config", "configtext")),
     *(f"tests/unit/real/test_{name}.py" for name in ("pki", "store", "stream", "trust", "world")),
 )
+FOLDERS = ("comm", "ipc", "participant", "real", "cli", "deploy", "localcluster", "monitor", "mount", "node")
+SHORT = {"lowest": [f"tests/unit/{name}" for name in FOLDERS], "newest": USERS}
 
 
 def pythons() -> dict[tuple[int, int], Path]:
@@ -56,39 +54,33 @@ def lowest() -> list[str]:
     return [requirement.replace(">=", "==") for requirement in needed]
 
 
-def environment(python: Path, versions: list[str], directory: Path) -> Path:
+def environment(python: Path, versions: list[str], directory: Path, *, has_tools: bool) -> Path:
     """Returns the Python of a new environment with these versions, and the newest of all other packages."""
     subprocess.run([python, "-m", "venv", directory], check=True)
     new = directory / "bin/python"
     wheel, dev = builds.wheel(pure=True), PROJECT["optional-dependencies"]["dev"]
-    needed = [each.replace("corral[", f"{wheel}[") for each in dev if not (SHORT and each.startswith(TOOLS))]
+    needed = [each.replace("corral[", f"{wheel}[") for each in dev if has_tools or not each.startswith(TOOLS)]
     subprocess.run([new, "-m", "pip", "install", "--quiet", "--no-compile", *needed, *versions], check=True)
     return new
 
 
-def main() -> None:
+def main(which: str, *arguments: str) -> int:
     found = pythons()
-    newest = max(found, default=OLDEST)
-    pytest = ["-m", "pytest", "-n", "2", "--durations", "10", "-p", "no:cacheprovider"]
-    chosen = sys.argv[1:] or TESTS
-    repeated = ("-m", "not slow", *USERS) if SHORT else chosen
-    with tempfile.TemporaryDirectory(prefix="corral-versions-") as directory, ThreadPoolExecutor() as pool:
-        made = {}  # pip uses one processor, so both environments are made at the same time
-        for version, versions, name in ((OLDEST, lowest(), "lowest"), (newest, [], "newest")):
-            run = f"Python {version[0]}.{version[1]} with the {name} versions of the libraries"
-            if version not in found:
-                raise SystemExit(f"{run} cannot run: install this Python with its module venv")
-            if not versions and version == sys.version_info[:2]:
-                print(f"SKIPPED {run}: no newer Python is installed, and `make test` uses this one", flush=True)
-            else:
-                made[run] = pool.submit(environment, found[version], versions, Path(directory, name))
-        wait(made.values())
-        statuses = []
-        for (run, python), tests in zip(made.items(), (chosen, repeated), strict=False):
-            print(run, flush=True)
-            statuses.append(subprocess.run([python.result(), *pytest, *tests], cwd=ROOT).returncode)
-    raise SystemExit(any(statuses))
+    version, versions = {"lowest": (OLDEST, lowest()), "newest": (max(found, default=OLDEST), [])}[which]
+    run = f"Python {version[0]}.{version[1]} with the {which} versions of the libraries"
+    if version not in found:
+        raise SystemExit(f"{run} cannot run: install this Python with its module venv")
+    if not versions and version == sys.version_info[:2]:
+        print(f"SKIPPED {run}: no newer Python is installed, and `make test` uses this one")
+        return 0
+    print(run, flush=True)
+    is_short = arguments == ("--short",)
+    tests = ("-m", "not slow", *SHORT[which]) if is_short else arguments or TESTS
+    with tempfile.TemporaryDirectory(prefix="corral-versions-") as directory:
+        python = environment(found[version], versions, Path(directory), has_tools=not is_short)
+        pytest = [python, "-m", "pytest", "-n", "2", "--durations", "10", "-p", "no:cacheprovider"]
+        return subprocess.run([*pytest, *tests], cwd=ROOT).returncode
 
 
 if __name__ == "__main__":
-    main()
+    raise SystemExit(main(*sys.argv[1:]))

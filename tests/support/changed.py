@@ -23,7 +23,8 @@ from corral.cli.main import COMMANDS
 ROOT = Path(__file__).parents[2]
 PACKAGES = {"corral": "src/", "tests": "", "bench": ""}
 TOP, CLI, CONFTEST = "src/corral/__init__.py", "src/corral/cli/main.py", "tests/conftest.py"
-EVERY_TEST_READS = ("pyproject.toml", TOP, CONFTEST, "tests/support/real/mountns.py", "tests/support/real/netns.py")
+FORKS, NAMESPACES = "tests/support/real/forked.py", ("tests/support/real/mountns.py", "tests/support/real/netns.py")
+EVERY_TEST_READS = ("pyproject.toml", TOP, CONFTEST, FORKS, *NAMESPACES)
 PROCESSES = ("tests/integration/", "tests/released/", "tests/linear/", "tests/conformance/", "tests/year/")
 KERNELS = ("tests/oracle/", "tests/tipc/", "tests/clones/")
 # These tests run programs whose names they do not contain: as installed commands, or from a page or a list.
@@ -38,7 +39,7 @@ RUNS_COMMANDS = (*PROCESSES, *KERNELS, "tests/support/real/")
 # Each file runs with the first entry that matches it. The options are those of the Makefile.
 RUNS = {
     ("tests/san/", "tests/installed/"): "-n 2 --dist loadgroup --timeout 1800",
-    (*PROCESSES, *KERNELS): "-n 4 --dist loadfile --no-loadscope-reorder",
+    (*PROCESSES, *KERNELS): "-n 3 --dist loadfile --no-loadscope-reorder",
     ("tests/",): "-n 2 --dist worksteal --timeout 3600",
 }
 NO_TESTS = 5  # pytest ends with this status if its options deselect all tests.
@@ -89,7 +90,7 @@ class Uses:
 
     def _named(self, file: str, text: str) -> Iterator[str]:
         """Yields the modules that a file runs without an import. In the product only a whole string counts."""
-        if file in (CLI, "src/corral/former.py"):  # Their tables name modules that they load only on request.
+        if file in (CLI, FORKS, "src/corral/former.py"):  # They name modules that they run only on request.
             return
         in_product = file.startswith("src/")
         for name, has_variable, ending in re.findall(f'"{MODULE}' if in_product else rf"\b{MODULE}", text):
