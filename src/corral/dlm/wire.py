@@ -200,7 +200,7 @@ class Query(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=17):
     bits: int  # QUERY_* and QUEUE_* of api/dlm.py, which define the use of `mode`
     mode: int  # to compare with; -1: none
     limit: int  # locks in the answer, at most
-    # with QUERY_BLOCKING: only locks that overlap it and do not belong to the sender. Earlier versions ignore it.
+    # with QUERY_BLOCKING: only locks that overlap it and do not belong to the sender. Before RANGES it is ignored.
     range: tuple[int, int] | None = None
 
 

@@ -89,8 +89,8 @@ class Register(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
     slots: int  # 1 to 4096: members get distinct numbers below it (gfs: the journal)
     address: str  # the address at which this member's comm listens, HOST:PORT, up to 300 bytes
     ticket: bytes  # the ticket that identifies connections of other members, up to 64 bytes
-    # the path of the disk of a mount, at every level, for messages; up to 4096 characters. It is empty in programs of
-    # earlier versions, whose disk is not compared with those that keys guard.
+    # the path of the disk of a mount, at every level, for messages; up to 4096 characters. It is empty in programs
+    # without KEYS, whose disk is not compared with those that keys guard.
     disk: str = ""
     disk_number: int = 0  # the number of that block device (`st_rdev`); 0 for an image file
 

@@ -16,7 +16,7 @@ from corral.wire.codec import MESSAGE_MAX, Codec
 
 
 class StoredConfiguration(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The configuration with its earlier versions."""
+    """The configuration with its history."""
 
     text: str  # the configuration as TOML, with its secrets
     history: tuple[Revision, ...] = ()  # the newest versions, oldest first
