@@ -1,15 +1,18 @@
 """Rules for all tests: which may be skipped where, and that each leaves the machine as it was before."""
 
+import functools
 import gc
 import os
 import re
 import signal
+import tempfile
 from pathlib import Path
 
 import pytest
 from hypothesis import settings
 
 import corral
+from corral.fuse.mounting import why_not_here
 from corral.testing import Lacking
 from tests.support import onwheel
 from tests.support.durations import Durations
@@ -96,12 +99,17 @@ def accepted_skips() -> list[re.Pattern[str]]:
     return [re.compile(line) for line in lines if line]
 
 
+@functools.cache
+def why_no_mounts() -> str:
+    return why_not_here(Path(tempfile.gettempdir()))
+
+
 def pytest_runtest_setup(item: pytest.Item) -> None:
     forked.real_starts = bool(item.get_closest_marker("real_starts"))
     if item.get_closest_marker("root") and os.geteuid() != 0:
         pytest.skip("needs root")
-    if item.get_closest_marker("fuse") and not os.path.exists("/dev/fuse"):
-        pytest.skip("needs /dev/fuse")
+    if item.get_closest_marker("fuse") and (reason := why_no_mounts()):
+        pytest.skip(reason)
     if item.get_closest_marker("interpreted") and corral.compiled():
         pytest.skip("changes code that is compiled here")
     if item.get_closest_marker("netns") and (reason := netns.missing()):
