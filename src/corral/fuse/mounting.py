@@ -10,6 +10,7 @@ Every error is one sentence with its cause and the next step. obstacles.py expla
 import contextlib
 import ctypes
 import errno
+import logging
 import os
 import shutil
 import socket
@@ -34,6 +35,7 @@ from corral.fuse.obstacles import DEVICE, FUSERMOUNT
 from corral.fuse.users import named, users_of
 
 T = TypeVar("T")
+log = logging.getLogger("corral.fuse")
 
 SELINUX: Final = "/sys/fs/selinux/enforce"
 FUSERMOUNT_TIMEOUT_S: Final = 10.0
@@ -357,7 +359,12 @@ def _mount_as_user(path: str, options: Options) -> int:
     if not options.executable:
         chosen.append("noexec")
     if options.allow_other:
-        chosen.append("allow_other")
+        try:
+            return _mount_by_fusermount(path, [*chosen, "allow_other"])
+        except MountError as error:
+            if "user_allow_other" not in str(error):
+                raise
+        log.warning(obstacles.ONLY_FOR_OWNER)  # Releases have ignored the option, so a stored one must stop no mount.
     return _mount_by_fusermount(path, chosen)
 
 

@@ -21,6 +21,10 @@ FUSERMOUNT: Final = "fusermount3"
 CAP_SYS_ADMIN: Final = 21
 SAID_MAX: Final = 200
 CHOOSE: Final = "choose a directory"  # These words begin the next step if only the place is at fault.
+ONLY_FOR_OWNER: Final = (
+    "allow_other has no effect, so only you can enter this mount; write user_allow_other into /etc/fuse.conf, and "
+    "mount it again"
+)
 
 _SEE_LOG: Final = "; see the kernel's log with: dmesg"
 _BY_POLICY: Final = {
@@ -30,7 +34,6 @@ _BY_POLICY: Final = {
 _NO_MODULE: Final = "this kernel has no FUSE; load the module with: sudo modprobe fuse"
 # The next step for a part of a message of fusermount3 that has only one cause.
 _STEPS: Final = {
-    "user_allow_other": "write user_allow_other into /etc/fuse.conf or mount without allow_other",
     "mount_max": "unmount other filesystems of FUSE, or raise mount_max in /etc/fuse.conf",
     "could not determine username": "add your user to /etc/passwd, or mount as root",
     "failed to open /etc/mtab": "create that file with: sudo ln -s /proc/self/mounts /etc/mtab",

@@ -51,7 +51,6 @@ def machine(monkeypatch, tmp_path):
         (DENIED, {}, "AppArmor may confine fusermount3 to your home directory"),
         ("user has no write access to mountpoint /srv/data", {}, "check that you own /srv/data"),
         ("could not determine username", {}, "add your user to /etc/passwd"),
-        ("option allow_other only allowed if 'user_allow_other' is set in /etc/fuse.conf", {}, "write user_allow"),
     ],
 )
 def test_a_refusal_of_fusermount_names_its_cause(machine, said, facts, words):

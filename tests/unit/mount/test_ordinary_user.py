@@ -7,6 +7,7 @@ import pytest
 
 from corral.base.errors import ClusterError
 from corral.cli.snapshot import subjects
+from corral.fuse import mounting, obstacles
 from corral.mount import images
 from corral.mount.options import parse
 from corral.mount.process import fuse_options
@@ -32,6 +33,19 @@ def test_the_root_directory_of_an_image_belongs_to_the_caller(tmp_path, monkeypa
 @pytest.mark.parametrize(("given", "passed"), [("allow_other", True), ("defaults", None)])
 def test_allow_other_reaches_the_kernel_through_the_text_for_the_process(given, passed):
     assert fuse_options("disk", parse([str(parse([given]))])).allow_other is passed
+
+
+@pytest.mark.parametrize("is_allowed", [False, True])
+def test_allow_other_stops_no_mount_if_fuse_conf_forbids_it(monkeypatch, caplog, is_allowed):
+    def fusermount(path, chosen):
+        if "allow_other" in chosen and not is_allowed:
+            said = b"fusermount3: option allow_other only allowed if 'user_allow_other' is set in /etc/fuse.conf"
+            raise mounting.MountError(obstacles.mount_refusal(path, said))
+        return chosen
+
+    monkeypatch.setattr(mounting, "_mount_by_fusermount", fusermount)
+    assert ("allow_other" in mounting._mount_as_user("/srv/data", mounting.Options(allow_other=True))) == is_allowed
+    assert ("write user_allow_other into /etc/fuse.conf" in caplog.text) != is_allowed
 
 
 def test_a_remount_may_repeat_allow_other(tmp_path):

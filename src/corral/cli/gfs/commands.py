@@ -33,6 +33,8 @@ from corral.cli.target import (
     pass_target,
 )
 from corral.fuse.mounting import remount
+from corral.fuse.mounttable import attachments
+from corral.fuse.obstacles import ONLY_FOR_OWNER
 from corral.gfs.disk.superblock import lock_table
 from corral.ipc.answers import SETTINGS
 from corral.mount import callers
@@ -185,8 +187,15 @@ def mount(
         if not socket:
             for warning in standalone.warnings_in(mounts.log_of(participants, Path(where))):
                 tell(warning)
+        if chosen.allow_other and _is_private(where):
+            tell(f"warning: {ONLY_FOR_OWNER}")
         if not unrecorded and "_netdev" not in ",".join(options).split(","):  # with _netdev, mount(8) records it
             mounts.record(device.absolute(), Path(where), chosen.flags)
+
+
+def _is_private(mountpoint: str) -> bool:
+    here = [each for each in attachments() if each.entry.path == mountpoint]
+    return bool(here) and "allow_other" not in here[-1].options
 
 
 @gfs.command()
