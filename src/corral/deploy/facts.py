@@ -36,10 +36,12 @@ class Facts(Identity, frozen=True):
     platform: Platform = Platform()
     leads_to: Text = ""  # This is the real path of a mountpoint that lies behind a symbolic link.
     read_only: bool = False  # /etc cannot be written.
+    fstab_links: list[Text] = []  # the names in /dev/disk/by-id of `fstab`, if that is a name in /dev/mapper
 
 
 def mount_problems(facts: Facts, device: str, mountpoint: str) -> Iterator[str]:
     """Yields the reasons why the host cannot mount the device on that directory."""
+    listed = {facts.fstab, *facts.fstab_links}
     if not facts.fuse:
         yield "there is no /dev/fuse; load the module: modprobe fuse"
     if facts.read_only and not facts.mounted:
@@ -50,5 +52,5 @@ def mount_problems(facts: Facts, device: str, mountpoint: str) -> Iterator[str]:
         yield f"a filesystem of type {facts.mounted} is mounted on {mountpoint}; name another directory"
     elif facts.hides:
         yield f"{mountpoint} contains {facts.hides!r}, which a mount would hide; name an empty or new directory"
-    elif facts.fstab and facts.disk and not facts.mounted and facts.fstab not in (device, *facts.disk.links):
+    elif facts.fstab and facts.disk and not facts.mounted and listed.isdisjoint((device, *facts.disk.links)):
         yield f"/etc/fstab has {facts.fstab} for {mountpoint}; remove that line, or name another directory"

@@ -14,13 +14,14 @@ from corral.cli.main import main
 from corral.cli.setup.init import destination_of
 from corral.config.fence import manual_fencing
 from corral.config.schema import ClusterConfig, NodeConfig, load
+from corral.deploy.adapters import probe
 from corral.deploy.adapters.reachability import Port, meet
 from corral.deploy.adapters.shell import Here
 from corral.deploy.commands import init as rollout
 from corral.deploy.commands.survey import Asked
 from corral.deploy.disks.judgement import Decision
 from corral.deploy.disks.samples import Sample
-from corral.deploy.facts import Facts
+from corral.deploy.facts import Facts, mount_problems
 from corral.deploy.firewall import taken_addresses
 from corral.deploy.reach import checks
 from corral.deploy.reach.checks import Login
@@ -118,6 +119,21 @@ def test_a_machine_shows_what_is_in_the_way(changes: dict[str, object], trouble:
     found = list(checks.machine_problems("alpha", facts(**changes), CLUSTER, "/opt/corral", "/dev/sdb", "/srv/shared"))
     assert len(found) == (trouble is not None)
     assert (trouble or "") in "".join(found)
+
+
+@pytest.mark.parametrize(
+    ("listed", "is_refused"), [("mapper/lun", False), ("by-id/lun", False), ("mapper/other", True), ("dm-lun", True)]
+)
+def test_a_line_of_fstab_may_have_any_lasting_name_of_the_lun(tmp_path, monkeypatch, listed, is_refused):
+    for folder, constant in (("by-id", "LINKS"), ("mapper", "MAPPER")):
+        (tmp_path / folder).mkdir()
+        monkeypatch.setattr(probe, constant, str(tmp_path / folder))
+        for name in ("lun", "other"):
+            (tmp_path / folder / name).symlink_to(f"../dm-{name}")
+    monkeypatch.setattr(probe, "_fstab", lambda _: str(tmp_path / listed))
+    device, place = str(tmp_path / "by-id/lun"), str(tmp_path / "mnt")
+    found = msgspec.convert(probe.examine("", "", place) | {"disk": {"links": [device]}}, Facts)
+    assert any("/etc/fstab has" in each for each in mount_problems(found, device, place)) == is_refused
 
 
 def meeting(nodes: int, present: int, seconds: float) -> list[set[str]]:

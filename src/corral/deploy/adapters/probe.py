@@ -37,6 +37,7 @@ STATE = "/var/lib/corral/cman.store"
 SOCKET = "/run/corral/corrald.sock"
 UNFINISHED = "lib/corral-unfinished"  # This file is in the prefix until an installation is on the disk.
 LINKS = "/dev/disk/by-id"
+MAPPER = "/dev/mapper/"  # These names outlast a boot too, unlike /dev/sdb.
 QEMU_CONF = "/etc/libvirt/qemu.conf"
 FUSE_BOOLEAN = "/sys/fs/selinux/booleans/virt_use_fusefs"
 STORAGE_CFG = "/etc/pve/storage.cfg"
@@ -61,12 +62,14 @@ def identify() -> dict[str, Any]:
 
 
 def examine(prefix: str, device: str, mountpoint: str, *programs: str) -> dict[str, Any]:
+    listed = _fstab(mountpoint) if mountpoint else ""
     return identify() | {
         "fuse": os.path.exists(FUSE),
         "installed": _installed(prefix) if prefix else "",
         "mounted": _mounted(mountpoint) if mountpoint else "",
         "dead": bool(mountpoint) and _mounted(mountpoint) == "fuse.corral" and _is_dead(mountpoint),
-        "fstab": _fstab(mountpoint) if mountpoint else "",
+        "fstab": listed,
+        "fstab_links": _links(listed) if listed.startswith(MAPPER) else [],
         "hides": _hidden(mountpoint) if mountpoint else "",
         "leads_to": _behind_link(mountpoint) if mountpoint else "",
         "read_only": bool(os.statvfs("/etc").f_flag & os.ST_RDONLY),
