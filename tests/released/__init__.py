@@ -8,6 +8,7 @@ surface.json     importable names, commands with their options, mount options, a
 answers.json     the fields that each command prints with --json
 mounted.json     the same for the commands that need a mount, from 0.2.0 on
 snapshots.json   the same for the commands of snapshots and replicas, from 0.4.0 on
+guests.json      the same for the commands that ask the service of guests, from 0.4.0 on
 metrics.json     the metrics with their types and labels
 programs/        programs written for the features that the release has added
 cluster.tar.xz   a cluster that lost power: configuration, certificates, state, filesystem with its journals;

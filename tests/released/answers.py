@@ -33,6 +33,28 @@ import corral
 with corral.sync.connect() as cluster:
     cluster.lockspace("held").lock("invoice-42").unlock()
 """
+# A command for guests prints the lines of the service, and alone decides their form in JSON. So no guest is needed.
+WITHOUT_GUESTS: Final = """
+import contextlib, sys, unittest.mock
+import corral.guests.operations
+from corral.cli.main import main
+async def answer(*_, **_others):
+    return ["one line", "another line"]
+class Operations:
+    members = unittest.mock.Mock(nodes=[])
+    __getattr__ = lambda *_: answer
+corral.guests.operations.connected = lambda *_: contextlib.nullcontext(Operations())
+for command in sys.argv[1:]:
+    with contextlib.suppress(SystemExit):
+        main([*command.split(), "--json"])
+    print(end="\\f")
+"""
+FOR_GUESTS: Final = {
+    **{f"guest {verb}": "web" for verb in ("migrate", "protect", "snapshot", "start", "stop", "unprotect")},
+    "guest move": "web --to new",
+    "datastore drain": "old --to new",
+    "snapshot schedule": "web --every 1h --keep 3",
+}
 # Linux answers otherwise: the fifth field of the event is the value.
 RECORDING: Final = {"seed": 0, "steps": [[["lock", 0, 1, "NL", 8], [0, [0, "ast", 5, 0, ""]]]]}
 
@@ -181,6 +203,12 @@ def of_the_settings(corral: Version, home: Path) -> dict[str, Any]:
     questions.ask("cman links")
     questions.ask("providers")
     return questions.found
+
+
+def of_guests(corral: Version, home: Path) -> dict[str, Any]:
+    commands = map(" ".join, FOR_GUESTS.items())
+    printed = corral.python("-c", WITHOUT_GUESTS, *commands, CORRAL_SOCKET=home / "node1" / "corrald.sock")
+    return dict(zip(FOR_GUESTS, (fields(json.loads(each)) for each in printed.split("\f")[:-1]), strict=True))
 
 
 @contextmanager

@@ -12,6 +12,7 @@ import json
 import os
 import re
 from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from pathlib import Path
 from pkgutil import resolve_name
 from types import ModuleType
@@ -232,7 +233,7 @@ def click_commands(path: str, command: click.Command) -> Iterable[tuple[str, Des
 def describe_command(command: click.Command, context: click.Context) -> Described:
     options, arguments = {}, []
     for parameter in command.params:
-        accepts = accepted(lambda text, p=parameter: p.type.convert(text, p, context), choices(parameter.type))
+        accepts = accepted(partial(cast_by, parameter, context), choices(parameter.type))
         if isinstance(parameter, click.Argument):
             arguments.append(known(accepts=accepts, required=parameter.required, repeats=parameter.nargs == -1))
         elif isinstance(parameter, click.Option):
@@ -245,6 +246,12 @@ def describe_command(command: click.Command, context: click.Context) -> Describe
             )
             options.update(dict.fromkeys((*parameter.opts, *parameter.secondary_opts), option))
     return {"options": options, "arguments": arguments}
+
+
+def cast_by(parameter: click.Parameter, context: click.Context, text: str) -> Any:
+    """The class of an option can refuse a text that its type accepts."""
+    is_single = parameter.nargs == 1 and not parameter.multiple
+    return parameter.type_cast_value(context, text if is_single else [text])
 
 
 def known(**facts: object) -> dict[str, str]:

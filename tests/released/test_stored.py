@@ -174,6 +174,11 @@ def require_fields(file: str, present: dict[str, Any]) -> None:
 
 
 @pytest.mark.slow
+def test_the_commands_for_guests_have_the_released_fields(newest: Started) -> None:
+    require_fields("guests.json", answers.of_guests(PRESENT, newest.home))
+
+
+@pytest.mark.slow
 def test_every_json_output_has_the_released_fields(newest: Started, tmp_path: Path) -> None:
     """Last, because it kills a node."""
     stored.unpack(newest.release, tmp_path)

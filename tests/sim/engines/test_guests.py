@@ -98,6 +98,20 @@ def test_the_rule_applies_to_a_guest_that_is_off_when_each_period_begins():
     snapshots.tell(story, 1)
 
 
+def test_the_reply_to_a_schedule_has_units_that_show_a_mistake():
+    async def story(world):
+        await world.add_guest("g", 1)
+        request = world.hosts[1].request
+        reply = await request("schedule", "g", force=True, schedule=Schedule(86400, {"last": 12}, ("b",), 12_500_000))
+        assert reply.lines == [
+            "the guest g gets a snapshot every 1 day while it runs, and keeps last=12",
+            "each snapshot is sent to b, at 11.92 MiB/s at most",
+        ]
+        assert await request("schedule", "g") == reply
+
+    snapshots.tell(story, 1)
+
+
 @pytest.mark.parametrize("change", ["edit", "move"])
 def test_a_stopped_guest_with_other_disks_gets_another_snapshot(change):
     async def story(world):

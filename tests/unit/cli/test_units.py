@@ -149,6 +149,18 @@ def test_a_line_of_fstab_keeps_its_meaning_with_a_warning(tmp_path):
     assert "warning: the mount option grace=5M can mean minutes or months" in result.output
 
 
+@pytest.mark.parametrize(("text", "rate", "warns"), [("500", 500, True), ("512K", MIB // 2, True), ("1M", MIB, False)])
+def test_the_service_of_guests_starts_with_a_low_bandwidth_and_warns(tmp_path, monkeypatch, text, rate, warns):
+    served = []
+    monkeypatch.setattr("corral.guests.main.serve", lambda settings, _: served.append(settings.bandwidth))
+    monkeypatch.setattr("corral.real.proc.resident.stay_in_memory", lambda: "")
+    monkeypatch.setattr("corral.real.systemd.start_logging", lambda _: None)
+    words = ["guest", "serve", "vms", "--socket", str(tmp_path / "socket"), "--migration-bandwidth", text]
+    result = CliRunner().invoke(main, words)
+    assert (result.exit_code, served) == (0, [rate]), result.output
+    assert ("--migration-bandwidth is raised to 1 MiB/s" in result.output) == warns
+
+
 @pytest.mark.parametrize("text", ["24 seconds", "1 minute", "90 minutes", "3.5 hours", "1 day", "36 hours", "30 days"])
 def test_a_reply_shows_a_period_as_a_person_writes_it(text):
     assert period_text(int(read_seconds(text))) == text
