@@ -16,6 +16,7 @@ from corral.fuse.mounting import why_not_here
 from corral.testing import Lacking
 from tests.support import onwheel
 from tests.support.durations import Durations
+from tests.support.places import PROCESSES
 from tests.support.real import forked, mountns, netns
 
 # A shell has the programs that it starts in the background ignore SIGINT, and their children inherit that.
@@ -28,7 +29,6 @@ settings.load_profile("corral")
 
 SKIPS = Path(__file__).parent / "ci-skips.txt"
 
-PROCESSES = tuple(f"tests/{name}/" for name in ("integration", "released", "linear", "conformance", "year", "oracle"))
 # The tests of installations, releases and restarts must show that each program starts from its files.
 REAL_STARTS = re.compile(r"tests/(installed/|released/|integration/install/|integration/\w+/test_\w*restart)")
 

@@ -19,27 +19,26 @@ from pathlib import Path, PurePath
 import grimp
 
 from corral.cli.main import COMMANDS
+from tests.support.places import PROCESSES
 
 ROOT = Path(__file__).parents[2]
 PACKAGES = {"corral": "src/", "tests": "", "bench": ""}
 TOP, CLI, CONFTEST = "src/corral/__init__.py", "src/corral/cli/main.py", "tests/conftest.py"
 FORKS, NAMESPACES = "tests/support/real/forked.py", ("tests/support/real/mountns.py", "tests/support/real/netns.py")
 EVERY_TEST_READS = ("pyproject.toml", TOP, CONFTEST, FORKS, *NAMESPACES)
-PROCESSES = ("tests/integration/", "tests/released/", "tests/linear/", "tests/conformance/", "tests/year/")
-KERNELS = ("tests/oracle/", "tests/tipc/", "tests/clones/")
 # These tests run programs whose names they do not contain: as installed commands, or from a page or a list.
 EXERCISED = {
-    (*PROCESSES, *KERNELS): (CLI, "src/corral/corrald/main.py"),
+    PROCESSES: (CLI, "src/corral/corrald/main.py"),
     ("tests/installed/", "tests/san/", "tests/released/", "tests/integration/install/", "tests/unit/cli/"): ("src/",),
     ("tests/integration/machines.py", "tests/integration/pages.py", "tests/integration/cluster/test_docs.py"): (
         "src/",
     ),
 }
-RUNS_COMMANDS = (*PROCESSES, *KERNELS, "tests/support/real/")
+RUNS_COMMANDS = (*PROCESSES, "tests/support/real/")
 # Each file runs with the first entry that matches it. The options are those of the Makefile.
 RUNS = {
     ("tests/san/", "tests/installed/"): "-n 2 --dist loadgroup --timeout 1800",
-    (*PROCESSES, *KERNELS): "-n 3 --dist loadfile --no-loadscope-reorder",
+    PROCESSES: "-n 3 --dist loadfile --no-loadscope-reorder",
     ("tests/",): "-n 2 --dist worksteal --timeout 3600",
 }
 NO_TESTS = 5  # pytest ends with this status if its options deselect all tests.
