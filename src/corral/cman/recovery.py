@@ -36,7 +36,7 @@ The model is CMAN 2004 (`cman-kernel/src/sm_*.c`). Two things differ: the coordi
 two-phase barriers, because its own failure makes a new view, which starts over; and above FENCE the order is per stack.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final, final
 
 from msgspec.structs import replace
@@ -292,7 +292,8 @@ class RecoveryEngine:
         self._asked_to_join.clear()
         self._members_since = {member for accepted in event.accepted for member in accepted.members}
         known = self._members_since | set(view.members)
-        fenced = {node for state in states for node in state.fenced} & known
+        holders = {member.node: each.state for member, each in event.attachments.items() if _is_plausible(each)}
+        fenced = _still_fenced(holders | {self.me.node: self._state}, event) & known
         self._save(
             RecoveryState(
                 round=max(
@@ -566,6 +567,18 @@ class RecoveryEngine:
             self._send_departure(member, group)
         for _, join in sorted(self._joins.items()):
             self._send_join(join)
+
+
+def _still_fenced(states: Mapping[NodeId, RecoveryState], event: NewView) -> set[NodeIncarnation]:
+    """Decides FENCE-32 for the stored fences. Each member of a view forgets those of the other members. A node that
+    has missed a view with the victim may hold a fence from before that view, so its word does not count."""
+    return {
+        victim
+        for holder, state in states.items()
+        for victim in state.fenced
+        if victim not in event.view.members
+        and all(holder in view.nodes for view in event.accepted if victim in view.members)
+    }
 
 
 def _is_plausible(attachment: Attachment) -> bool:

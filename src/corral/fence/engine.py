@@ -14,7 +14,7 @@ Each node has one FenceEngine. The recovery coordinator starts it first in the g
     Stop           cancels running agents. If an agent succeeds nevertheless, this is a fact like any other.
                    Otherwise the turn ends with the agent.
 
-Facts (ledger.py) stay true, so they may arrive in any order; turns belong to one round.
+Facts (ledger.py) stay true until their victim is a member, so they may arrive in any order; turns belong to one round.
 
 Invariants
   FENCE-1  RoundDone only when each failed incarnation is fenced, or its node has joined again clean
@@ -228,6 +228,8 @@ class FenceEngine:
         self._members = {member.node: member for member in round.member_ids}
         self._clean = event.clean
         assert self._me in self._members, "a round is started on its members only"
+        for member in round.member_ids:
+            self._ledger.joined(NodeIncarnation(member.node, member.incarnation))
         joined = {member.node for member in round.joined}
         self._order = turn_order(round, event.witnesses)
         wanted = self._wanted = self._round_victims(event)

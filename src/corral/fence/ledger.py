@@ -1,8 +1,9 @@
-"""The incarnations that can do no harm any more: facts that stay true, and a history for operators.
+"""The incarnations that can do no harm any more: facts, and a history for operators.
 
 Invariants
   FENCE-6  A fact never changes: the first fact that arrives about a victim stays. A fact about incarnation 0, which
            stands for any incarnation of a node, does not stay for ever: a later request makes that node a victim again.
+  FENCE-32 A fence of an incarnation does not count for a later membership of that incarnation.
 """
 
 from typing import Final, final
@@ -20,7 +21,7 @@ class Ledger:
 
     def __init__(self) -> None:
         self._facts: dict[NodeIncarnation, VictimDone] = {}
-        self._history: dict[NodeIncarnation, VictimDone] = {}  # from other members, about the time before this member
+        self._history: dict[NodeIncarnation, VictimDone] = {}  # decides nothing
 
     def __contains__(self, victim: NodeIncarnation) -> bool:
         return victim in self._facts
@@ -45,8 +46,15 @@ class Ledger:
         since."""
         self._facts.pop(victim, None)
 
+    def joined(self, member: NodeIncarnation) -> None:
+        """Makes the fact about a member history. The others fence a newcomer that has missed the proposal of its first
+        view. If that has only barred it from the disks, it still runs, and can join with the same incarnation."""
+        fact = self._facts.pop(member, None)
+        if fact is not None:
+            self.recall([fact])
+
     def recall(self, facts: list[VictimDone]) -> None:
-        """Add history from before this node joined. It is for operators and decides nothing."""
+        """Adds history, such as that from before this node joined. It is for operators and decides nothing."""
         for fact in facts:
             if len(self._history) < HISTORY_MAX:
                 self._history.setdefault(fact.victim, fact)

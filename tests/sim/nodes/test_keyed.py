@@ -76,5 +76,5 @@ def test_a_missing_key_cuts_no_mount_off_while_the_abort_has_no_answer(monkeypat
 @pytest.mark.parametrize(("plant", "story"), NODE_PLANTS)
 def test_a_planted_bug_is_caught(plant, story, monkeypatch):
     plant(monkeypatch)
-    with pytest.raises(harness.Failed, match=r"SIM-3|GFS-72"):  # The latter finds the late write in the journal.
+    with pytest.raises(harness.Failed, match=r"SIM-3|GFS-72|FENCE-32"):  # GFS-72 finds a late write in the journal.
         harness.run(1, story)

@@ -9,6 +9,7 @@ from corral.base.time import SECOND
 from corral.fence.key import Key
 from corral.node.fencing.keys.watch import DOUBT_NS
 from tests.simulator.disk import DiskWrite, Outage
+from tests.simulator.links import Narrow
 from tests.simulator.registrations import Login
 from tests.simulator.units import HeldWrites, LostKeys, PathFault
 from tests.support.mounts import files
@@ -86,6 +87,33 @@ async def a_late_write_is_refused(sim):
     await run_for(cluster, 10)
     assert cluster.owners() == ALL
     assert works(cluster, 1, 2, 3)
+
+
+async def a_node_that_was_fenced_in_a_failed_join_is_fenced_again(sim):
+    """The others accept a view with node 3, which the proposal does not reach. So they fence an incarnation that has
+    never been a member, and that joins later."""
+    cluster = await started(sim, 3)
+    sim.machines["n3"].power_cut()
+    await run_for(cluster, 5)
+    sim.machines["n3"].boot()
+    while 3 not in cluster.node(1).parts.agreement.links.engine.up:
+        await run_for(cluster, 0.01)
+    sim.network.lay(Narrow(300), ["n1"], ["n3"])
+    newcomer = cluster.node(3).me
+    while newcomer not in cluster.node(2).parts.agreement.membership.newest.members:
+        await run_for(cluster, 0.01)
+    cut(cluster, "n3")
+    await run_for(cluster, 8)
+    assert newcomer in cluster.oracle.fenced
+    sim.network.heal()
+    await run_for(cluster, 5)
+    assert cluster.node(3).me == newcomer
+    assert works(cluster, 1, 2, 3)
+    assert newcomer not in cluster.oracle.fenced
+    cut(cluster, "n3")
+    await run_for(cluster, 4)
+    assert works(cluster, 1, 2)
+    assert newcomer in cluster.oracle.fenced, "FENCE-32"
 
 
 async def lost_keys_come_back(sim):
@@ -422,6 +450,7 @@ async def without_keys_no_side_wins(sim):
 
 STORIES = (
     a_late_write_is_refused,
+    a_node_that_was_fenced_in_a_failed_join_is_fenced_again,
     lost_keys_come_back,
     a_node_alone_restores_nothing,
     a_new_path_gets_the_key,

@@ -78,6 +78,7 @@ class Oracle:
         self.fenced: set[NodeIncarnation] = set()
         self.acts: dict[NodeId, int] = {}
         self.last_act: dict[NodeId, int] = {}
+        self._were_active: set[NodeIncarnation] = set()
         self.operations = 0
         self.waits_for_leases = False  # a fenced node runs on, and may act until a later view is active
 
@@ -91,7 +92,10 @@ class Oracle:
             cut_off(victim, powered)
 
         def activated(view: View) -> None:
-            self.fenced |= barred
+            # An incarnation whose first attempt to join has failed is fenced too, and may join later (FENCE-32).
+            barred.difference_update(view.members)
+            self.fenced = (self.fenced | barred) - (set(view.members) - self._were_active)
+            self._were_active.update(view.members)
             view_active(view)
 
         node.parts.fencing._host.cut_off, rounds_of(node)._view_active = told, activated
@@ -185,7 +189,7 @@ class Cluster:
         )
 
     def first_record(self) -> QuorumRecord:
-        timing = Timing(DETECT, RECOVER)
+        timing = Timing(self.config.detect_ns, self.config.recover_ns)
         return QuorumRecord(NO_VIEW, tuple((n, 1) for n in self.numbers), len(self.numbers), timing.lease_ns)
 
     def config_of(self, number: NodeId) -> ClusterConfig:

@@ -171,6 +171,26 @@ def test_first_view_fences_at_startup_and_becomes_active_everywhere() -> None:
     assert [line for line in story if "active" in line] == ["1 active", "2 active", "3 active"]
 
 
+@pytest.mark.parametrize("holder_takes_part", [False, True])
+def test_a_fence_from_before_a_join_does_not_count_after_it(holder_takes_part: bool) -> None:
+    """FENCE-32. Node 1 has stored the first fence of node 5, and does not see the next view become active."""
+    cluster = active(1, 2, 3, 4)
+    cluster.engines[5] = cluster.boot(5, 100)
+    cluster.install(1, 2, 3, 4, 5)
+    cluster.queues.clear()
+    cluster.install(1, 2, 3, 4)
+    cluster.queues.clear()
+    cluster.install(*([1] if holder_takes_part else []), 2, 3, 4, 5, coordinator=2)
+    stored = cluster.engines[1].state
+    cluster.settle()
+    assert "5 active" in cluster.told()
+    cluster.engines[1] = cluster.boot(1, 101, stored)
+    cluster.install(1, 2, 3)
+    cluster.settle()
+    (line,) = (line for line in cluster.told() if line.startswith("2 fence"))
+    assert "5" in line
+
+
 def test_an_inquorate_view_runs_no_round() -> None:
     cluster = Cluster(1, 2, 3)
     cluster.install(3, quorate=False)

@@ -63,6 +63,18 @@ def test_a_round_without_victims_is_done_at_once() -> None:
     assert b.engine.deadline == FOREVER
 
 
+def test_a_victim_that_has_become_a_member_is_fenced_again() -> None:
+    """FENCE-32."""
+    b = bench()
+    b.start(2, [ONE, TWO], [THREE])
+    b.answer(True)
+    b.start(3, [ONE, TWO, THREE], joined=[THREE])
+    assert [fact.victim for fact in b.engine.status(0).history] == [THREE]
+    emitted = b.start(4, [ONE, TWO], [THREE])
+    assert only(emitted, RunAttempt).victim == THREE
+    assert RoundDone(4) not in emitted
+
+
 def test_the_lowest_id_fences_and_notifies_all_members() -> None:
     b = bench()
     emitted = b.start(2, [ONE, TWO], [THREE])
