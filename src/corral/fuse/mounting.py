@@ -210,15 +210,28 @@ def why_not_here(directory: Path) -> str:
     Raises OSError if it cannot make a directory there."""
     trial = absolute(tempfile.mkdtemp(prefix="corral-trial-", dir=directory))
     try:
-        os.close(open_and_mount(trial, DEFAULTS))
-        unmount(trial, lazy=True)
+        _require_unmounting(trial)
+        try:
+            os.close(open_and_mount(trial, DEFAULTS))
+        finally:  # An interrupted call may have mounted too.
+            if mounted_at(trial) is not None:
+                unmount(trial, lazy=True)
     except MountError as error:
         if mounted_at(trial) is not None:
             return f"{error}. Then remove this trial mount with: {FUSERMOUNT} -u {shell_word(trial)}"
-        os.rmdir(trial)
         return str(error).replace(trial, os.path.dirname(trial))
-    os.rmdir(trial)
+    finally:
+        if mounted_at(trial) is None:
+            os.rmdir(trial)
     return ""
+
+
+def _require_unmounting(path: str) -> None:
+    """fusermount3 mounts without /etc/mtab, but then cannot unmount. It says so also for a path without a mount."""
+    if os.geteuid() != 0 and os.path.exists(DEVICE):
+        said = _run([_fusermount("mounting"), "-u", "--", path]).stderr
+        if obstacles.NO_MTAB.encode() in said:
+            raise MountError(f"{FUSERMOUNT} cannot unmount without /etc/mtab; {obstacles.MAKE_MTAB}")
 
 
 def mount_hidden_file() -> tuple[int, int]:

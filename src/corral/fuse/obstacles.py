@@ -25,6 +25,8 @@ ONLY_FOR_OWNER: Final = (
     "allow_other has no effect, so only you can enter this mount; write user_allow_other into /etc/fuse.conf, and "
     "mount it again"
 )
+NO_MTAB: Final = "failed to open /etc/mtab"
+MAKE_MTAB: Final = "create that file with: sudo ln -s /proc/self/mounts /etc/mtab"
 
 _SEE_LOG: Final = "; see the kernel's log with: dmesg"
 _BY_POLICY: Final = {
@@ -36,7 +38,7 @@ _NO_MODULE: Final = "this kernel has no FUSE; load the module with: sudo modprob
 _STEPS: Final = {
     "mount_max": "unmount other filesystems of FUSE, or raise mount_max in /etc/fuse.conf",
     "could not determine username": "add your user to /etc/passwd, or mount as root",
-    "failed to open /etc/mtab": "create that file with: sudo ln -s /proc/self/mounts /etc/mtab",
+    NO_MTAB: MAKE_MTAB,
 }
 
 

@@ -23,7 +23,7 @@ def machine(monkeypatch, tmp_path):
     """Returns a function that sets the user, the limits, the kernel and the mode of fusermount3."""
 
     def arrange(uid=1000, release="6.12.0", mode=0o4755, **limits):
-        (program := tmp_path / "fusermount3").touch()
+        (program := tmp_path / "fusermount3").write_text("#!/bin/sh")
         program.chmod(mode)
         monkeypatch.setattr(shutil, "which", lambda _: str(program))
         monkeypatch.setattr(os, "geteuid", lambda: uid)
@@ -107,3 +107,32 @@ def test_the_demo_names_tmpdir_and_leaves_no_trial(machine, monkeypatch, tmp_pat
     (directory := tmp_path / "demo").mkdir()
     assert "set TMPDIR to a directory there" in why_no_mounts(directory)
     assert not any(directory.iterdir())
+
+
+def test_no_trial_is_mounted_that_could_not_be_unmounted(machine, monkeypatch, tmp_path):
+    machine(mode=0o755)
+    said = "fusermount3: failed to open /etc/mtab: No such file or directory"
+    (tmp_path / "fusermount3").write_text(f"#!/bin/sh\necho {said} >&2; exit 1")
+    monkeypatch.setattr(mounting, "DEVICE", os.devnull)
+    monkeypatch.setattr(mounting, "open_and_mount", lambda *_: pytest.fail("the mount would stay"))
+    (directory := tmp_path / "place").mkdir()
+    assert mounting.why_not_here(directory).endswith("sudo ln -s /proc/self/mounts /etc/mtab")
+    assert not any(directory.iterdir())
+
+
+def test_an_interrupted_trial_leaves_nothing(monkeypatch, tmp_path):
+    """Its directory would prevent a new cluster, which needs an empty one."""
+    table = []
+
+    def interrupted(path, _options):
+        table.append(MountEntry(9, path, "fuse.corral", "corral"))
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(os, "geteuid", lambda: 0)
+    monkeypatch.setattr(mounting, "open_and_mount", interrupted)
+    monkeypatch.setattr(mounting, "mounted_at", lambda _: next(iter(table), None))
+    monkeypatch.setattr(mounting, "unmount", lambda _path, lazy: table.clear())
+    with pytest.raises(KeyboardInterrupt):
+        mounting.why_not_here(tmp_path)
+    assert not table
+    assert not any(tmp_path.iterdir())
