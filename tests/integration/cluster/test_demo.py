@@ -35,7 +35,7 @@ def test_without_fuse_the_same_is_done_through_the_library() -> None:
     rows = {row["what"]: row["result"] for row in document["results"]}
     assert not document["failed"]
     assert rows["without FUSE, through the library"] == "--no-fuse was given"
-    assert "applications reach the files through corral's library" in done.stderr
+    assert done.stderr.count("--no-fuse was given") == 1
     for node in (2, 3):
         assert "identical files" in rows[f"compared through node {node}"]
     for phase in ("failure detected", "new view", "fenced", "locks recovered", "journal replayed"):

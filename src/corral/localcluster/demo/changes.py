@@ -44,7 +44,7 @@ class ChangeDemo:
         began = time.monotonic()
         self._step(1, "start one node with a filesystem, and an application that writes and counts under locks")
         cluster = self._cluster = LocalCluster(self._layout, make(self._layout, 1, detect=DETECT), self._tell)
-        reach = choose_reach(cluster, self._directory, self._tell, self._row, fuse=self._fuse)
+        reach = choose_reach(cluster, self._directory, self._row, fuse=self._fuse)
         cluster.up()
         reach.prepare(DISK_SIZE)
         self._load = load = Load(self._layout, reach, 1)

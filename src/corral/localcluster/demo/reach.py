@@ -111,13 +111,10 @@ def why_no_mounts(directory: Path) -> str:
     return why_not_here(directory).replace(CHOOSE, "set TMPDIR to a directory")
 
 
-def choose_reach(
-    cluster: LocalCluster, directory: Path, tell: Callable[[str], None], row: Callable[[str, str], None], *, fuse: bool
-) -> Reach:
+def choose_reach(cluster: LocalCluster, directory: Path, row: Callable[[str, str], None], *, fuse: bool) -> Reach:
     """Uses the kernel's FUSE if it works here; otherwise reports the reason."""
     why = why_no_mounts(directory) if fuse else f"{NO_FUSE_OPTION} was given"
     if not why:
         return Mounted(cluster)
-    tell(f"      without FUSE ({why}): applications reach the files through corral's library")
     row("without FUSE, through the library", why)
     return Library(cluster)

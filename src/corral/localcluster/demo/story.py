@@ -115,7 +115,7 @@ class Demo:
         cluster = self._cluster = LocalCluster(self.layout, config, lambda line: self._tell(f"      {line}"))
         if self._lockproto:
             self._choose_lock_manager()
-        self._reach = choose_reach(cluster, self._directory, self._tell, self._row, fuse=self._fuse)
+        self._reach = choose_reach(cluster, self._directory, self._row, fuse=self._fuse)
         cluster.up()
         self._show_view()
         self._step(2, "create one disk image and open it on every node")
