@@ -72,6 +72,17 @@ def _refuse(context: click.Context, status: int, first: str, *more: str) -> NoRe
     context.exit(status)
 
 
+def _unexpected(error: OSError) -> str:
+    if error.filename is not None:
+        return f"{error.filename}: {error.strerror or error}"
+    try:
+        os.getcwd()  # Its error has no name of a file. It fails in a shell that has stayed in an ended mount.
+    except OSError as lost:
+        if lost.errno == error.errno:
+            return f"the working directory is gone ({lost.strerror}); change to another one with cd"
+    return str(error.strerror or error)
+
+
 class Sentences(Commands):
     """Shows errors as one sentence with the cause and the next step, never as a traceback."""
 
@@ -122,8 +133,7 @@ class Sentences(Commands):
             ctx.exit(1)
         except OSError as error:
             # Errors that were not expected where they occurred, such as a full disk or a directory of another user.
-            where = f"{error.filename}: " if error.filename is not None else ""
-            _refuse(ctx, 1, f"{where}{error.strerror or error}")
+            _refuse(ctx, 1, _unexpected(error))
 
 
 @click.group(cls=Sentences, context_settings={"help_option_names": ["-h", "--help"]})

@@ -11,6 +11,7 @@ DIR/lockproto      the name of the mounts' lock manager, if one was chosen
 import os
 import pwd
 import random
+import re
 import shutil
 import socket
 import uuid
@@ -44,6 +45,7 @@ from corral.deploy.firststate import first_states
 from corral.localcluster.underlay import KINDS, Underlay
 from corral.mount import processes
 from corral.real.installation import local_nodes_in
+from corral.real.proc import procfs
 from corral.real.proc.process import machine_id
 
 # Below Linux's ephemeral ports, so that the kernel does not give one to another program.
@@ -141,6 +143,7 @@ class Layout(NamedTuple):
 
     def load(self) -> ClusterConfig:
         if not self.config.exists():
+            self.refuse_orphans()
             raise ClusterError(
                 f"there is no cluster in {self.root}; `corral up --dir {shell_word(str(self.root))}` creates one"
             )
@@ -150,7 +153,23 @@ class Layout(NamedTuple):
             raise AccessDenied(
                 f"the cluster in {self.root} belongs to {_name(owner)}; run this command as that user or as root"
             )
+        for node in self.node_directories() if os.geteuid() != 0 else ():
+            corrald = processes.read_pid_file(self.node(node).pid)
+            if corrald is not None and procfs.status_of(corrald.pid).get("Uid", [""])[0] == "0":
+                raise AccessDenied(
+                    f"root has started node {node} of the cluster in {self.root}; run this command as root"
+                )
         return load(self.config, for_node=False)
+
+    def refuse_orphans(self) -> None:
+        """Raises ClusterError if the files of a running cluster were removed. The pid files are gone too, so it knows
+        the daemons by their logs."""
+        log = re.compile(rf"{re.escape(str(self.root.resolve()))}/node\d+/log \(deleted\)")
+        if left := [str(pid) for pid in procfs.pids() if log.fullmatch(procfs.error_output_of(pid))]:
+            raise ClusterError(
+                f"the files of the cluster in {self.root} were removed while it ran, and its processes remain; end "
+                f"them with: kill {' '.join(left)}"
+            )
 
 
 def _name(user: int) -> str:
@@ -240,6 +259,7 @@ def make(
             if layout.config.exists():
                 return layout.load()  # another command created the cluster first
             if any(layout.root.iterdir()):
+                layout.refuse_orphans()
                 raise ClusterError(f"{layout.root} is not empty and has no cluster; name an empty or new directory")
             return _fill(layout, configure())
     except OSError as error:

@@ -52,6 +52,13 @@ def descriptors_of(pid: int) -> Iterator[tuple[Path, str]]:
                 yield link, os.readlink(link)
 
 
+def error_output_of(pid: int) -> str:
+    """Returns the target of the standard error of a process, or "" if it has ended or belongs to another user."""
+    with suppress(OSError):
+        return os.readlink(f"/proc/{pid}/fd/2")
+    return ""
+
+
 def own_log() -> str:
     """Returns the path of the file to which this process logs, or "" if its standard error is something else."""
     with suppress(OSError):
