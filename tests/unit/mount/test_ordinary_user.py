@@ -64,7 +64,7 @@ def socket_of_user(tmp_path):
 def test_snapshots_need_a_cluster_that_root_has_started(tmp_path, monkeypatch, socket_of_user, caller):
     monkeypatch.setattr(os, "geteuid", lambda: caller)
     monkeypatch.setattr(subjects, "working_mounts", lambda _: {"home": str(tmp_path)})
-    with pytest.raises(ClusterError, match="an ordinary user has started this one"):
+    with pytest.raises(ClusterError, match=r"an ordinary user has started this one.*sudo .*command -v corral"):
         subjects.mounts_at(socket_of_user)
 
 

@@ -16,7 +16,7 @@ from corral.guests.snapshots.subject import GUEST, Subject, summaries
 
 OF_USER: Final = (
     "snapshots need a cluster that root has started, and an ordinary user has started this one; start another one "
-    "with: sudo corral up --mount --dir NEW_DIRECTORY"
+    'with: sudo "$(command -v corral)" up --mount --dir NEW_DIRECTORY'  # sudo ignores the PATH of the user.
 )
 
 subject_argument = click.argument("subject")
