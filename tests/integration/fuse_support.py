@@ -4,7 +4,6 @@ import asyncio
 import errno
 import json
 import os
-import shutil
 import signal
 import subprocess
 import sys
@@ -22,21 +21,9 @@ from corral.fuse.mount import Mount, mount
 from corral.fuse.mounting import Options, unmount
 from corral.fuse.mounttable import mounted_at
 from corral.fuse.negotiation import FuseLimits
-from corral.fuse.obstacles import FUSERMOUNT
 from tests.support.models.memfs import MemoryFilesystem
 
 ROOT_DIRECTORY = Path(__file__).parents[2]
-
-
-def why_no_fuse() -> str | None:
-    if not os.path.exists("/dev/fuse"):
-        return "there is no /dev/fuse (modprobe fuse, or pass --device /dev/fuse to the container)"
-    if os.geteuid() != 0 and shutil.which(FUSERMOUNT) is None:
-        return "mounting as an ordinary user needs fusermount3 (apt-get install fuse3)"
-    return None
-
-
-needs_fuse = [pytest.mark.fuse, pytest.mark.skipif(why_no_fuse() is not None, reason=str(why_no_fuse()))]
 
 
 def mountpoint_in(directory: Path) -> Iterator[Path]:

@@ -19,10 +19,10 @@ from tests.integration.commands import CORRAL, command, local  # noqa: F401
 from tests.integration.pages import run_page
 from tests.support.forms import sized
 from tests.support.real import netns
-from tests.support.real.stories import Mounted, can_mount, give_up, until
+from tests.support.real.stories import Mounted, give_up, until
 from tests.support.real.worlds import Recorder
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.fuse]
 
 REST_SECONDS = sized(2, 0.5)  # Six applications keep the mounts in use, and leave the processors to the commands.
 
@@ -37,8 +37,6 @@ Certificates(sys.argv[1], Path(sys.argv[2]), lambda line: sys.argv[3] in line an
 
 @pytest.fixture(scope="module")
 def mounted(tmp_path_factory):
-    if not can_mount():
-        pytest.skip("needs root and /dev/fuse")
     made = Mounted(tmp_path_factory.mktemp("certificates") / "c", detect=2)
     try:
         made.restore()
@@ -218,7 +216,6 @@ ls /etc/corral/pki /var/lib
 """
 
 
-@pytest.mark.root
 @pytest.mark.parametrize("local", [["--nodes=1", "--detect=2"]], indirect=True)
 def test_a_machine_installs_itself_with_a_token(local, tmp_path):  # noqa: F811
     if why := netns.missing():

@@ -9,7 +9,6 @@ import sys
 
 import pytest
 
-from tests.integration.fuse_support import needs_fuse
 from tests.integration.interrupted import interrupt
 from tests.support.forms import sized
 
@@ -18,7 +17,10 @@ pytestmark = pytest.mark.slow
 MOMENTS = [("[1/6]", 0.5), ("[3/6]", 3.0)]  # while daemons start; while files are written
 INTERRUPTIONS = [
     *(pytest.param(["--no-fuse"], step, at, id=f"library-{step}") for step, at in sized(MOMENTS[:1], MOMENTS)),
-    *(pytest.param([], step, at, id=f"fuse-{step}", marks=needs_fuse) for step, at in sized(MOMENTS[1:], MOMENTS)),
+    *(
+        pytest.param([], step, at, id=f"fuse-{step}", marks=pytest.mark.fuse)
+        for step, at in sized(MOMENTS[1:], MOMENTS)
+    ),
 ]
 
 

@@ -18,10 +18,9 @@ from corral.localcluster.demo import supervisor
 from corral.localcluster.demo.checks import Failed
 from corral.localcluster.demo.vm import guest, parts
 from corral.localcluster.demo.vm.qemu import Qemu
-from tests.integration.fuse_support import needs_fuse
 from tests.integration.interrupted import MARK, what_is_left
 
-pytestmark = needs_fuse
+pytestmark = pytest.mark.fuse
 
 
 def parts_or_skip():

@@ -8,10 +8,9 @@ from pathlib import Path
 import pytest
 
 from corral.fuse import mounting
-from tests.integration.fuse_support import needs_fuse
 from tests.support.real import mountns
 
-pytestmark = [*needs_fuse, pytest.mark.root]
+pytestmark = [pytest.mark.fuse, pytest.mark.root]
 
 OTHER = """
 from tests.support.real import mountns

@@ -18,7 +18,7 @@ from corral.localcluster.layout import Layout, make
 from corral.localcluster.underlay import Underlay
 from corral.mount import processes
 from tests.integration.commands import command
-from tests.integration.fuse_support import Server, mountpoint_in, why_no_fuse
+from tests.integration.fuse_support import Server, mountpoint_in
 
 pytestmark = pytest.mark.slow
 
@@ -171,7 +171,7 @@ def test_a_node_whose_corosync_hangs_is_fenced_and_returns(cluster: LocalCluster
     until("node 2 to return", lambda: members(cluster, 1) == [1, 2, 3])
 
 
-@pytest.mark.skipif(why_no_fuse() is not None, reason=str(why_no_fuse()))
+@pytest.mark.fuse
 def test_a_daemon_does_not_keep_a_filesystem_in_use_that_is_unmounted(cluster: LocalCluster, tmp_path: Path) -> None:
     """It runs in a mount namespace that begins with a copy of every mount."""
     for mountpoint in mountpoint_in(tmp_path):

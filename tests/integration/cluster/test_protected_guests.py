@@ -15,11 +15,10 @@ from corral.base.errors import ClusterError
 from corral.localcluster.demo.ha.hosts import require_libvirt
 from corral.localcluster.demo.vm import parts
 from tests.integration.browser import DRIVER
-from tests.integration.fuse_support import needs_fuse
 from tests.integration.interrupted import MARK, what_is_left
 from tests.integration.patchday import FIRMWARE
 
-pytestmark = [*needs_fuse, pytest.mark.slow, pytest.mark.root, pytest.mark.netns, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.fuse, pytest.mark.slow, pytest.mark.root, pytest.mark.netns, pytest.mark.timeout(1200)]
 
 
 @pytest.fixture

@@ -8,9 +8,9 @@ from tests.integration.direct import plants
 from tests.integration.direct.guest import CLUSTERS, PLAIN, WILD
 from tests.integration.direct.model import SECTOR, History, Violation, now, stamped
 from tests.integration.direct.rounds import NODES, site_in
-from tests.integration.fuse_support import ROOT_DIRECTORY, needs_fuse
+from tests.integration.fuse_support import ROOT_DIRECTORY
 
-pytestmark = [*needs_fuse, pytest.mark.root, pytest.mark.slow]
+pytestmark = [pytest.mark.fuse, pytest.mark.root, pytest.mark.slow]
 
 PLANTING = f"import builtins, {plants.__name__} as plants; plants.a_remap_is_committed_without_a_flush(builtins)"
 

@@ -16,7 +16,6 @@ import pytest
 from corral.base.time import SECOND
 from corral.fuse import protocol as p
 from corral.fuse.direct.pump import compiled_threads
-from tests.integration.fuse_support import needs_fuse
 from tests.integration.puppets import Staying
 from tests.support.forms import sized
 from tests.support.real.directio import MIB, PAGE, Guest, opened, read_direct, write_direct
@@ -25,7 +24,7 @@ from tests.support.real.stories import until
 from tests.support.real.threads_rig import BLOCKS, DATA, FILE, Rig
 
 pytestmark = [
-    *needs_fuse,
+    pytest.mark.fuse,
     pytest.mark.root,
     pytest.mark.slow,
     pytest.mark.skipif(compiled_threads() is None, reason="this installation has no modules in C"),

@@ -9,11 +9,10 @@ from random import Random
 import pytest
 
 from tests.integration.commands import command
-from tests.integration.fuse_support import needs_fuse
 from tests.support.forms import sized
 from tests.support.gfs.acls import ACCESS, DEFAULT, acl_of, minimal
 
-pytestmark = [*needs_fuse, pytest.mark.root]
+pytestmark = [pytest.mark.fuse, pytest.mark.root]
 
 NAMES = ("a", "b", "d", "d/a", "d/b")
 USERS = (0, 7, 8, 9)

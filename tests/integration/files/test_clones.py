@@ -17,11 +17,10 @@ from corral.fuse.ioctl import cloning, differences
 from corral.fuse.ioctl.framing import Ioctl
 from corral.real import syscalls
 from tests.integration.commands import command
-from tests.integration.fuse_support import needs_fuse
 from tests.support.real.directio import MIB, PAGE, opened, write_direct
 from tests.support.real.stories import Mounted
 
-pytestmark = [*needs_fuse, pytest.mark.root, pytest.mark.slow]
+pytestmark = [pytest.mark.fuse, pytest.mark.root, pytest.mark.slow]
 
 CONTENT = b"".join(b"%4096d" % page for page in range(1024)) + b"tail"
 

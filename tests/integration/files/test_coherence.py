@@ -12,12 +12,11 @@ import pytest
 
 from corral.fuse.negotiation import linux_version
 from tests.integration.differential import Differential
-from tests.integration.fuse_support import needs_fuse
 from tests.integration.onefile import OneFile
 from tests.support.forms import sized
 from tests.support.real.stories import Mounted, calm_cluster, until
 
-pytestmark = [*needs_fuse, pytest.mark.root]
+pytestmark = [pytest.mark.fuse, pytest.mark.root]
 
 
 @pytest.fixture(scope="module")

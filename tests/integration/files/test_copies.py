@@ -15,10 +15,9 @@ from corral.fuse.mounttable import mounted_at
 from corral.mount import servers
 from corral.mount.processes import kill
 from tests.integration.commands import command
-from tests.integration.fuse_support import needs_fuse
 from tests.integration.localdisk import cluster_with_disk, local_cluster
 
-pytestmark = [*needs_fuse, pytest.mark.root]
+pytestmark = [pytest.mark.fuse, pytest.mark.root]
 
 Mount = Callable[..., str]
 LOCAL, READING = "lockproto=lock_nolock", "ro,norecovery"

@@ -13,10 +13,9 @@ import pytest
 
 from corral.api.gfs import RWF_APPEND
 from tests.integration.commands import command
-from tests.integration.fuse_support import needs_fuse
 from tests.support.real.stories import until
 
-pytestmark = [*needs_fuse, pytest.mark.root, pytest.mark.slow]
+pytestmark = [pytest.mark.fuse, pytest.mark.root, pytest.mark.slow]
 
 PAGE = mmap.PAGESIZE
 CONTAINER = 100000  # This user is root in the container.

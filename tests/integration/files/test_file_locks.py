@@ -11,12 +11,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.fuse_support import Server, mountpoint_in, needs_fuse
+from tests.integration.fuse_support import Server, mountpoint_in
 from tests.integration.locks_beside import TIMEOUT, WAITS, Beside
 from tests.support.forms import sized
 from tests.support.real.stories import Mounted, calm_cluster
 
-pytestmark = [pytest.mark.slow, *needs_fuse]
+pytestmark = [pytest.mark.slow, pytest.mark.fuse]
 
 
 @pytest.fixture(scope="module")

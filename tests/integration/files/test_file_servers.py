@@ -8,14 +8,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.fuse_support import needs_fuse
 from tests.support import manual
 
 GUIDE = (Path(__file__).parents[3] / "docs/workloads/file-servers.md").read_text()
 PROGRAMS = ("smbd", "smbclient", "rsync", "setfacl", "setfattr", "setcap")
 
 pytestmark = [
-    *needs_fuse,
+    pytest.mark.fuse,
     pytest.mark.root,
     pytest.mark.slow,
     pytest.mark.skipif(not all(map(shutil.which, PROGRAMS)), reason=f"needs {', '.join(PROGRAMS)}"),

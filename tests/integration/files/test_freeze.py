@@ -14,11 +14,10 @@ import pytest
 from corral.gfs.disk.format import BLOCK, SUPERBLOCK_AT
 from corral.localcluster.layout import Layout
 from tests.integration.commands import CORRAL, command
-from tests.integration.fuse_support import needs_fuse
 from tests.integration.localdisk import local_cluster
 from tests.support.real.stories import until
 
-pytestmark = [*needs_fuse, pytest.mark.root, pytest.mark.slow]
+pytestmark = [pytest.mark.fuse, pytest.mark.root, pytest.mark.slow]
 
 LONG = ("--timeout=300", "--wait=100")
 

@@ -15,11 +15,10 @@ from corral.fuse.mounttable import mounted_at
 from corral.fuse.window import WINDOW
 from corral.mount import servers
 from corral.real.disk import aio
-from tests.integration.fuse_support import needs_fuse
 from tests.support.real.directio import read_direct
 from tests.support.real.stories import Mounted
 
-pytestmark = [*needs_fuse, pytest.mark.root]
+pytestmark = [pytest.mark.fuse, pytest.mark.root]
 
 MIB = 1 << 20
 DEPTH = 400

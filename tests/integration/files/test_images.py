@@ -16,7 +16,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.fuse_support import needs_fuse
 from tests.support.forms import sized
 from tests.support.real.directio import (
     MIB,
@@ -33,7 +32,7 @@ from tests.support.real.directio import (
 )
 from tests.support.real.stories import Mounted, until
 
-pytestmark = [*needs_fuse, pytest.mark.root, pytest.mark.slow]
+pytestmark = [pytest.mark.fuse, pytest.mark.root, pytest.mark.slow]
 
 NODES = (1, 2, 3)
 CALLS = int(os.environ.get("CALLS", sized("100", "250")))  # of the random tests

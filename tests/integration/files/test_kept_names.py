@@ -8,10 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.fuse_support import needs_fuse
 from tests.support.real.stories import Mounted
 
-pytestmark = [*needs_fuse, pytest.mark.root]
+pytestmark = [pytest.mark.fuse, pytest.mark.root]
 
 ROUNDS = 8  # the change must be quicker than the validity of the name, which it is not always
 

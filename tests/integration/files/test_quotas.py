@@ -15,9 +15,8 @@ import pytest
 from corral.base.errors import ClusterError
 from corral.fuse.ioctl.quotas import QuotaRequest, ask, list_all
 from tests.integration.commands import command
-from tests.integration.fuse_support import needs_fuse
 
-pytestmark = [*needs_fuse, pytest.mark.root, pytest.mark.slow]
+pytestmark = [pytest.mark.fuse, pytest.mark.root, pytest.mark.slow]
 
 MIB = 1 << 20
 USER = 54321

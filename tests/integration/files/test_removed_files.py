@@ -10,9 +10,7 @@ import time
 
 import pytest
 
-from tests.integration.fuse_support import needs_fuse
-
-pytestmark = [*needs_fuse, pytest.mark.root]
+pytestmark = [pytest.mark.fuse, pytest.mark.root]
 
 CONTENT = b"x" * 100_000
 HANDLE_MAX = 128

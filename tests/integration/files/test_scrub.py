@@ -7,10 +7,9 @@ from pathlib import Path
 import pytest
 
 from tests.integration.commands import command
-from tests.integration.fuse_support import needs_fuse
 from tests.support.real.stories import give_up, until
 
-pytestmark = [*needs_fuse, pytest.mark.root, pytest.mark.slow]
+pytestmark = [pytest.mark.fuse, pytest.mark.root, pytest.mark.slow]
 
 ODD = os.fsdecode(b"a\n\x1b[2J\xff")
 

@@ -19,7 +19,6 @@ from corral.guests.replicas.sender import Sender
 from corral.guests.snapshots import directories, draft, restoring
 from corral.guests.snapshots.draft import Draft
 from tests.integration.commands import command
-from tests.integration.fuse_support import needs_fuse
 from tests.support.forms import sized
 from tests.support.guests.replicas import files_of, points_of
 from tests.support.plants import source
@@ -27,7 +26,7 @@ from tests.support.plants.beside import caught_by
 from tests.support.real.directio import MIB, PAGE, opened, write_direct
 from tests.support.real.stories import Mounted
 
-pytestmark = [*needs_fuse, pytest.mark.root, pytest.mark.slow]
+pytestmark = [pytest.mark.fuse, pytest.mark.root, pytest.mark.slow]
 
 FILES = ("a.raw", "below/b.raw", "small")
 CHANGES = {"os.mkdir", "os.link", "os.rename", "os.remove", "os.rmdir", "os.chmod", "os.chown"}

@@ -11,10 +11,9 @@ from pathlib import Path
 import pytest
 
 from tests.integration.commands import command
-from tests.integration.fuse_support import needs_fuse
 from tests.support.real.stories import until
 
-pytestmark = [*needs_fuse, pytest.mark.root]
+pytestmark = [pytest.mark.fuse, pytest.mark.root]
 
 MIB = 1 << 20
 

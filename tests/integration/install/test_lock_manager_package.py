@@ -9,10 +9,9 @@ import pytest
 from corral.config.providers import LOCK_MANAGERS
 from corral.localcluster.cluster import LocalCluster
 from corral.localcluster.layout import Layout
-from tests.integration.fuse_support import needs_fuse
 from tests.support.packages import install
 
-pytestmark = [*needs_fuse, pytest.mark.root, pytest.mark.slow]
+pytestmark = [pytest.mark.fuse, pytest.mark.root, pytest.mark.slow]
 
 PACKAGE = """
 from corral.api.lockproto import Gives

@@ -14,11 +14,10 @@ from corral import sync
 from corral.localcluster.cluster import LocalCluster
 from corral.monitor.metrics.serving import registry
 from tests.integration.commands import Local, command
-from tests.integration.fuse_support import needs_fuse
 from tests.support.real.stories import until
 from tests.support.reports import unpacked
 
-pytestmark = [pytest.mark.slow, *needs_fuse]
+pytestmark = [pytest.mark.slow, pytest.mark.fuse]
 
 DEVICE = '\n[[fence.devices]]\nname = "spare"\nagent = "dummy"\nparameters = { unusual = "planted-password" }\n'
 

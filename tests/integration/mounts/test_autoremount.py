@@ -5,9 +5,7 @@ import sys
 
 import pytest
 
-from tests.integration.fuse_support import needs_fuse
-
-pytestmark = [*needs_fuse, pytest.mark.root]
+pytestmark = [pytest.mark.fuse, pytest.mark.root]
 
 PROGRAM = """
 import os, subprocess, sys

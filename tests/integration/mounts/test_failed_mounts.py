@@ -17,11 +17,10 @@ from corral.fuse.users import named, users_of
 from corral.monitor.explain.openers import find_openers
 from corral.mount import processes
 from tests.integration.commands import command
-from tests.integration.fuse_support import needs_fuse
 from tests.integration.puppets import Staying
 from tests.support.real.stories import until
 
-pytestmark = [*needs_fuse, pytest.mark.root, pytest.mark.slow]
+pytestmark = [pytest.mark.fuse, pytest.mark.root, pytest.mark.slow]
 ATTEMPTS = 4
 
 

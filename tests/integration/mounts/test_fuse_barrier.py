@@ -15,7 +15,6 @@ from corral.fuse.mounttable import mounts
 from corral.mount.guardian import waits_for_mount
 from tests.integration.fuse_support import (
     mountpoint_in,
-    needs_fuse,
     serve,
     without_handles,
     without_locking_notifications,
@@ -23,7 +22,7 @@ from tests.integration.fuse_support import (
 from tests.support.models.memfs import MemoryFilesystem
 from tests.support.plants.beside import caught_by
 
-pytestmark = [*needs_fuse, pytest.mark.root]  # Only root may open a file by its handle.
+pytestmark = [pytest.mark.fuse, pytest.mark.root]  # Only root may open a file by its handle.
 
 MINUTE = 60 * 1_000_000_000
 

@@ -25,7 +25,6 @@ from corral.fuse.mount import Mount
 from tests.integration.fuse_support import (
     ended,
     mountpoint_in,
-    needs_fuse,
     python,
     serve,
     without_handles,
@@ -33,7 +32,7 @@ from tests.integration.fuse_support import (
 )
 from tests.support.models.memfs import MemoryFilesystem
 
-pytestmark = needs_fuse
+pytestmark = pytest.mark.fuse
 
 T = TypeVar("T")
 MINUTE = 60 * 1_000_000_000

@@ -21,10 +21,10 @@ from corral.base.errors import ClusterError
 from corral.fuse.ioctl import journals
 from corral.real import syscalls
 from tests.integration.differential import Differential
-from tests.integration.fuse_support import Server, mountpoint_in, needs_fuse
+from tests.integration.fuse_support import Server, mountpoint_in
 from tests.support.forms import sized
 
-pytestmark = needs_fuse
+pytestmark = pytest.mark.fuse
 
 GFS = "a real gfs"
 VARIANTS = {

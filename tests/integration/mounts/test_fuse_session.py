@@ -26,10 +26,10 @@ from corral.fuse.mounting import MountError, Options, is_dead, open_and_mount, u
 from corral.fuse.mounttable import mounted_at
 from corral.fuse.obstacles import FUSERMOUNT
 from corral.fuse.session import Withdrawn
-from tests.integration.fuse_support import Server, ended, mountpoint_in, needs_fuse, python, serve
+from tests.integration.fuse_support import Server, ended, mountpoint_in, python, serve
 from tests.support.models.memfs import MemoryFilesystem
 
-pytestmark = needs_fuse
+pytestmark = pytest.mark.fuse
 
 T = TypeVar("T")
 MINUTE = 60 * 1_000_000_000

@@ -7,10 +7,10 @@ import sys
 import pytest
 
 from corral.mount import processes
-from tests.integration.fuse_support import Server, mountpoint_in, needs_fuse
+from tests.integration.fuse_support import Server, mountpoint_in
 from tests.support.real.stories import until
 
-pytestmark = [*needs_fuse, pytest.mark.root]
+pytestmark = [pytest.mark.fuse, pytest.mark.root]
 
 # Its main thread ends as by a kill, while another thread waits for the kernel until the connection is aborted. With a
 # second argument that thread then hangs, as in the storage.

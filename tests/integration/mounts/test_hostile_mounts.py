@@ -21,10 +21,9 @@ from corral.gfs.disk import format as fmt
 from corral.localcluster.cluster import LocalCluster
 from corral.localcluster.layout import Layout, make
 from corral.mount import images
-from tests.integration.fuse_support import needs_fuse
 from tests.support.forms import sized
 
-pytestmark = [pytest.mark.slow, *needs_fuse]
+pytestmark = [pytest.mark.slow, pytest.mark.fuse]
 
 CORRAL = [sys.executable, "-m", "corral.cli.main"]
 TIMEOUT = 60.0

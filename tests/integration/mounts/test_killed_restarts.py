@@ -7,12 +7,11 @@ from pathlib import Path
 import pytest
 
 from corral.base.errors import ClusterError
-from tests.integration.fuse_support import needs_fuse
 from tests.integration.puppets import Staying
 from tests.support.forms import sized
 from tests.support.real.stories import until
 
-pytestmark = [*needs_fuse, pytest.mark.root, pytest.mark.slow]
+pytestmark = [pytest.mark.fuse, pytest.mark.root, pytest.mark.slow]
 
 KILL_POINTS = Path(__file__).parents[2] / "support" / "real" / "killpoints"
 

@@ -14,12 +14,12 @@ import pytest
 
 from corral.real.disk import marks
 from corral.real.proc.procfs import fields_of, shows_end
-from tests.integration.fuse_support import Server, mountpoint_in, needs_fuse
+from tests.integration.fuse_support import Server, mountpoint_in
 from tests.integration.localdisk import loop_device
 from tests.support.plants.beside import caught_by
 from tests.support.real.worlds import Bench, eventually, on_loop
 
-pytestmark = [*needs_fuse, pytest.mark.skipif(os.uname().machine != "x86_64", reason="the number of io_submit(2)")]
+pytestmark = [pytest.mark.fuse, pytest.mark.skipif(os.uname().machine != "x86_64", reason="the number of io_submit(2)")]
 
 # With "share", a second process without a disk shares the address space, as a reader of /proc/PID/cmdline does for a
 # moment. With "block", the first thread waits in a synchronous write.

@@ -9,11 +9,10 @@ from corral.fuse.mounttable import mounted_at
 from corral.mount import processes
 from corral.mount.control import log_of
 from tests.integration.commands import command
-from tests.integration.fuse_support import needs_fuse
 from tests.integration.puppets import Staying
 from tests.support.real.stories import until
 
-pytestmark = [*needs_fuse, pytest.mark.root, pytest.mark.slow]
+pytestmark = [pytest.mark.fuse, pytest.mark.root, pytest.mark.slow]
 
 
 @pytest.fixture(scope="module")

@@ -14,11 +14,10 @@ from corral.base.errors import ClusterError
 from corral.fuse.mounting import is_dead
 from corral.ipc.restart import WaitKind
 from corral.mount import processes
-from tests.integration.fuse_support import needs_fuse
 from tests.integration.puppets import Staying
 from tests.support.real.stories import until
 
-pytestmark = [*needs_fuse, pytest.mark.root]
+pytestmark = [pytest.mark.fuse, pytest.mark.root]
 slow = pytest.mark.slow
 
 FLOCK = "fcntl.flock(f, fcntl.LOCK_EX | fcntl.LOCK_NB)"

@@ -7,10 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.fuse_support import needs_fuse
 from tests.support.forms import sized
 
-pytestmark = [*needs_fuse, pytest.mark.root, pytest.mark.slow]
+pytestmark = [pytest.mark.fuse, pytest.mark.root, pytest.mark.slow]
 
 
 @pytest.mark.skipif(shutil.which("fio") is None, reason="needs fio (apt-get install fio)")

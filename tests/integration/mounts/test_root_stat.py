@@ -7,9 +7,9 @@ import stat
 import pytest
 
 from corral.fuse import rootstat
-from tests.integration.fuse_support import mountpoint_in, needs_fuse, serve
+from tests.integration.fuse_support import mountpoint_in, serve
 
-pytestmark = [*needs_fuse, pytest.mark.root]
+pytestmark = [pytest.mark.fuse, pytest.mark.root]
 
 
 @pytest.fixture

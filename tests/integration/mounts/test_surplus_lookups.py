@@ -8,11 +8,10 @@ import pytest
 
 from corral.api.gfs import INO_MASK
 from corral.fuse.restart.ledger import Ledger
-from tests.integration.fuse_support import needs_fuse
 from tests.support.real.directio import opened
 from tests.support.real.stories import Mounted
 
-pytestmark = [*needs_fuse, pytest.mark.root, pytest.mark.slow]
+pytestmark = [pytest.mark.fuse, pytest.mark.root, pytest.mark.slow]
 
 
 @pytest.fixture

@@ -17,7 +17,6 @@ import pytest
 import corral
 from corral.recipes import Jobs, SharedDict, blocking, replica
 from corral.recipes.stored import PROBE_SECONDS
-from tests.integration.fuse_support import needs_fuse
 from tests.integration.localdisk import command, local_cluster
 from tests.support.forms import sized
 from tests.support.real.stories import Mounted
@@ -149,8 +148,7 @@ def test_no_change_is_lost_or_repeated_in_restarts(tmp_path: Path) -> None:
 
 
 @pytest.mark.root
-@needs_fuse[0]
-@needs_fuse[1]
+@pytest.mark.fuse
 def test_a_queue_in_a_file_loses_no_job_with_its_mount(tmp_path: Path) -> None:
     mounted = Mounted(tmp_path / "c", nodes=2, size=128 << 20, detect=3, options="")
     try:

@@ -245,10 +245,6 @@ def cluster_on(disk: Path, root: Path, *, nodes: int, detect: float) -> Iterator
         cluster.abandon()
 
 
-def can_mount() -> bool:
-    return os.geteuid() == 0 and os.path.exists("/dev/fuse")
-
-
 def calm_cluster(root: Path) -> Iterator[Mounted]:
     """For a fixture of tests in which no node fails."""
     mounted = Mounted(root, detect=5)
