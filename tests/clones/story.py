@@ -17,6 +17,7 @@ from functools import cache
 from pathlib import Path
 
 from corral.fuse.ioctl import cloning
+from corral.real import syscalls
 from tests.support.real.stories import cluster_on, until
 
 GIB, CLUSTER, RECORD = 1 << 30, 1 << 16, 512
@@ -99,9 +100,9 @@ def check_the_kernel(mount):
         with mmap.mmap(source.fileno(), 4, offset=far) as page:
             page[:] = b"page"
             fcntl.ioctl(target, cloning.MARK)
-            os.copy_file_range(source.fileno(), target.fileno(), 1, 0, 0)
+            syscalls.copy_file_range(source.fileno(), target.fileno(), 1, 0, 0)
         with (mount / "end").open("wb") as end:
-            assert os.copy_file_range(target.fileno(), end.fileno(), 100, far, 0) == 4
+            assert syscalls.copy_file_range(target.fileno(), end.fileno(), 100, far, 0) == 4
     assert (mount / "end").read_bytes() == b"page"
     for content in (b"", b"1", b"small" * 2000):
         (mount / "end").write_bytes(content)

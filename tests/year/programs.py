@@ -20,6 +20,7 @@ from contextlib import closing, contextmanager
 from ctypes import CDLL, c_int64, get_errno
 from pathlib import Path
 
+from corral.real import syscalls
 from tests.year.history import ABSENT, TORN, Recorder
 
 BLOCK = 4096
@@ -197,8 +198,9 @@ class Program:
         """A clone shows the blocks of its source at its time, and then stays as it is."""
         new, since = self.top / f"clones/new{self.seat}", time.time()
         with opened(self.top / "direct") as source, opened(new, os.O_WRONLY | os.O_CREAT | os.O_TRUNC) as target:
-            while os.copy_file_range(source, target, BLOCKS * BLOCK):
-                pass
+            done = 0
+            while count := syscalls.copy_file_range(source, target, BLOCKS * BLOCK, done, done):
+                done += count
         sync(new)
         data = new.read_bytes()
         for block in range(USED):

@@ -12,6 +12,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Final
 
+from corral.real import syscalls
 from tests.support.real.stories import TIMEOUT, until
 
 PAGE: Final = 4096
@@ -285,7 +286,7 @@ class SnapshotExerciser(Exerciser):
     def clone(self, _offset: int, _length: int) -> None:
         name = f"clone{self.rng.getrandbits(32)}"
         with opened(self.paths[[direct for _, direct in self.files].index(self.direct)].with_name(name)) as target:
-            assert os.copy_file_range(self.direct, target, os.fstat(self.direct).st_size, 0, 0) == len(self.model)
+            assert syscalls.copy_file_range(self.direct, target, os.fstat(self.direct).st_size, 0, 0) == len(self.model)
         self.clones.append((name, bytes(self.model)))
         for _ in range(len(self.clones) - self.rng.randrange(3)):
             name, content = self.clones.pop(0)

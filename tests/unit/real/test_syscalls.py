@@ -61,3 +61,10 @@ def test_a_range_is_copied_between_large_offsets(calls: SimpleNamespace, tmp_pat
         assert (source.tell(), target.tell()) == (0, 0)
         with pytest.raises(OSError, match=f"Errno {errno.EBADF}"):
             calls.copy_file_range(source.fileno(), -1, 1, 0, 0)
+
+
+def test_the_tests_do_not_need_the_functions_of_python() -> None:
+    """ruff bans these names only in the sources."""
+    names = [f"{owner.__name__}.{name}" for name, owner in OWNERS.items()]
+    texts = {path: path.read_text() for path in Path(__file__).parents[2].rglob("*.py")}
+    assert not [(path.name, name) for path, text in texts.items() for name in names if name in text]
