@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from tests.integration.direct.model import SECTOR, SIZE, now, stamped
 from tests.support.real import directio
-from tests.support.real.directio import EVENT, MIB, PAGE, libc
+from tests.support.real.directio import EVENT, MIB, PAGE, RWF_DSYNC, libc
 from tests.support.real.stories import TIMEOUT, until
 
 IOCB = struct.Struct("=Q4xiHhIQQq24x")  # This is `directio.IOCB` with the flags of pwritev2 as its second field.
@@ -78,7 +78,7 @@ class Guest:
             write = self.history.begin(offset, stamped(offset, length))
             buffer[:] = write.data
         where = (0, 0, 0) if kind == "flush" else (ctypes.addressof(ctypes.c_char.from_buffer(buffer)), length, offset)
-        request = IOCB.pack(self.begun, os.RWF_DSYNC * (kind == "dsync"), OPERATIONS[kind], 0, self.fd, *where)
+        request = IOCB.pack(self.begun, RWF_DSYNC * (kind == "dsync"), OPERATIONS[kind], 0, self.fd, *where)
         self._flying[self.begun] = kind, offset, buffer, write, now()
         if libc.syscall(directio.SUBMIT, self._context, ctypes.c_long(1), ctypes.byref(ctypes.c_char_p(request))) != 1:
             self._end(self.begun, -ctypes.get_errno())

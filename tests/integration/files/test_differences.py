@@ -13,6 +13,7 @@ import pytest
 
 from corral.api.gfs import RWF_APPEND
 from tests.integration.commands import command
+from tests.support.real.directio import write_with_flags
 from tests.support.real.stories import until
 
 pytestmark = [pytest.mark.fuse, pytest.mark.root, pytest.mark.slow]
@@ -65,7 +66,7 @@ def test_rwf_append_loses_no_record_of_another_node(mounted, flag, length):
     with ExitStack() as stack:
         files = [stack.enter_context(opened(path, os.O_WRONLY | flag)) for path in paths]
         for turn, record in enumerate(records):
-            assert os.pwritev(files[turn // 2 % 2], [record], 0, RWF_APPEND) == length
+            assert write_with_flags(files[turn // 2 % 2], record, 0, RWF_APPEND) == length
         assert os.pwrite(files[0], records[0], 18 * length) == length  # This is the size that the first node knows.
         records[18] = records[0]
     assert [path.read_bytes() for path in paths] == [b"".join(records)] * 2, "GFS-96"

@@ -28,6 +28,7 @@ from corral.fuse.obstacles import FUSERMOUNT
 from corral.fuse.session import Withdrawn
 from tests.integration.fuse_support import Server, ended, mountpoint_in, python, serve
 from tests.support.models.memfs import MemoryFilesystem
+from tests.support.real.directio import RWF_DSYNC, RWF_SYNC, write_with_flags
 
 pytestmark = pytest.mark.fuse
 
@@ -113,14 +114,14 @@ def test_a_single_write_can_be_synchronous(mountpoint: Path, direct: bool) -> No
         filesystem.direct = direct
         for flag in (0, os.O_APPEND, os.O_DSYNC, os.O_SYNC):
             fd = await open_file(mountpoint / "file", os.O_CREAT | os.O_WRONLY | flag)
-            for asked, kind in ((0, ""), (os.RWF_DSYNC, "fdatasync"), (os.RWF_SYNC, "fsync")):
+            for asked, kind in ((0, ""), (RWF_DSYNC, "fdatasync"), (RWF_SYNC, "fsync")):
                 filesystem.hits.clear()
-                await call(os.pwritev, fd, [bytes(4096)], 0, asked)
+                await call(write_with_flags, fd, bytes(4096), 0, asked)
                 synced = {name for name in ("fdatasync", "fsync") if filesystem.hits[name]}
                 if not flag & os.O_SYNC:
                     assert synced == {kind} - {""}
                 elif direct:
-                    assert synced == ({"fsync"} if asked == os.RWF_SYNC and flag == os.O_DSYNC else set())
+                    assert synced == ({"fsync"} if asked == RWF_SYNC and flag == os.O_DSYNC else set())
             await call(os.close, fd)
         await until(lambda: not mounted.session.operations._direct)
 

@@ -18,6 +18,7 @@ from tests.support.real.stories import TIMEOUT, until
 PAGE: Final = 4096
 MIB: Final = 1 << 20
 KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE = 0x01, 0x03, 0x10  # modes of fallocate(2); a punch always keeps the size
+RWF_DSYNC, RWF_SYNC, RWF_NOWAIT = 2, 4, 8
 STAMP: Final = struct.Struct("=QQ")  # the page of the file, and the number of the write
 IOCB: Final = struct.Struct("=Q8xHhIQQq24x")  # the caller's data, operation, priority, file, buffer, length, offset
 EVENT: Final = struct.Struct("=Q8xq8x")  # the caller's data, result
@@ -30,6 +31,15 @@ libc.fallocate.argtypes = (ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c_
 def fallocate(fd: int, mode: int, offset: int, length: int) -> None:
     if libc.fallocate(fd, mode, offset, length):
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+
+
+def write_with_flags(fd: int, data: bytes, offset: int, flags: int) -> int:
+    """Calls pwritev2(2), which the Python of conda cannot."""
+    buffer = ctypes.create_string_buffer(data)
+    vector = struct.pack("PN", ctypes.addressof(buffer), len(data))
+    if (count := libc.pwritev2(fd, vector, 1, ctypes.c_int64(offset), flags)) < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return count
 
 
 @contextmanager

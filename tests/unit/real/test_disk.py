@@ -24,6 +24,7 @@ from corral.real.disk import device as disks
 from corral.real.disk.device import BLOCK, BOUNCE_SIZE, RealDisk, is_aligned
 from tests.support.gfs.world import World
 from tests.support.plants.beside import caught_by
+from tests.support.real.directio import RWF_NOWAIT
 from tests.support.real.worlds import Bench, eventually, on_loop
 
 SIZE = 8 << 20
@@ -535,7 +536,7 @@ def test_the_loop_submits_no_read_that_may_wait(
         assert [await disk.read(0, BLOCK) for _ in range(3)] == [b"x" * BLOCK] * 3
 
     with_disk(tmp_path, body)
-    assert flags == [os.RWF_NOWAIT] * attempts
+    assert flags == [RWF_NOWAIT] * attempts
 
 
 def test_the_loop_asks_neither_for_the_size_nor_for_the_filesystem(
