@@ -1,10 +1,10 @@
 """A connection between two simulated processes: whole messages in order, and exactly one report of its break per end.
 
-Each end sends *segments* (the messages queued at one instant) over its outgoing link. A segment that is dropped stalls
-all later ones. The kernel sends it again after growing pauses, whether or not the process runs. After `user_timeout`
-without an acknowledgement the end breaks. An end also breaks if its data arrives but the acknowledgements are lost (a
-one-way partition). The two ends break independently. The last segment of an end that broke is its *close*. The other
-end receives it after all data or, over a cut link, only after the link has healed.
+Each end sends *segments* (the messages queued at one instant) over its outgoing link. While neither direction has a
+fault rule, a segment is one event. Otherwise it goes through the model of Linux's TCP (`tcp.py`), until the rules are
+gone and everything is acknowledged. The two ends break independently. The last segment of an end that is closed is its
+*close*, which the other end receives after all data. An end that has timed out sends none; the other end notices that
+by its own time-out, or by the reset that answers its next packet.
 
 A connection can end in three ways. `close` sends the close segment at once. A killed process calls `abort` at the
 moment when it is *gone*; data beyond the socket buffers is lost. After a power cut (`vanish`) no close segment is sent;
@@ -13,11 +13,17 @@ the other end notices it by a time-out or after the reboot.
 
 from collections import deque
 from collections.abc import Callable, Sequence
+from typing import Final
 
 from corral.base.ids import NodeId
+from corral.base.time import SECOND
 from corral.base.world import Buffer, ConnectionHandler, Credentials
-from tests.simulator.links import DROP, SimLink
+from corral.real.net.stream import LENGTH, LINGER_SECONDS
+from tests.simulator import tcp
+from tests.simulator.links import SimLink
 from tests.simulator.process import Process
+
+TLS_RECORD: Final = 22  # bytes that TLS 1.3 adds to a write
 
 
 class Segment:
@@ -61,9 +67,9 @@ class SimConnection:
         self.handler: ConnectionHandler | None = None  # None: not accepted yet, so there is no owner to notify
         self.open = True
         self._flight: deque[Segment] = deque()  # on their way to the peer, in order of arrival
-        self._stalled: list[Segment] = []
-        self._stalled_since = 0
-        self._retrying = False
+        self.segment_size = tcp.SEGMENT
+        self._socket: tcp.Socket | None = None  # from the first fault on
+        self._in_socket: deque[Segment] = deque()
         self._unacked_since = -1
         self._last: Segment | None = None
         self._last_arrival = 0
@@ -95,8 +101,7 @@ class SimConnection:
         if not self.open:
             return
         self.open = False
-        self._stalled.clear()
-        self._send_close("closed by the peer")
+        self._send_close("closed by the peer", round(LINGER_SECONDS * SECOND))
         self.process.loop.call_soon(self._report, "closed here", context=self.process.loop.context)
         self._forget()
 
@@ -121,7 +126,8 @@ class SimConnection:
         if not self.open:
             return
         self.open = False
-        self._stalled.clear()
+        if self._socket is not None:
+            self._socket.forget()
         self._forget()
         if self.peer.open:
             self._orphaned(self.peer)
@@ -131,7 +137,6 @@ class SimConnection:
         if not self.open:
             return
         self.open = False
-        self._stalled.clear()
         self._send_close("reset by the peer")
         self._forget()
         self._report(reason)
@@ -148,41 +153,55 @@ class SimConnection:
     def _forget(self) -> None:
         self.process.connections.pop(self, None)
 
-    def _send_close(self, reason: str) -> None:
+    def _send_close(self, reason: str, linger: int = 0) -> None:
         if self.peer.open:
             self._transmit(Segment(self._scheduler.now, None, reason))
+        if self._socket is not None:
+            self._socket.release(linger)
 
     def _lose_beyond_window(self) -> None:
-        if self._outstanding <= self._knobs.window:
-            return
         room = self._knobs.window - sum(segment.size for segment in self._flight)
-        kept: list[Segment] = []
-        for segment in self._stalled:
+        for segment in self._in_socket:
             room -= segment.size
             if room < 0:
-                break
-            kept.append(segment)
-        self._stalled[:] = kept
+                segment.messages = []
 
     # --- the wire ---
 
-    def _transmit(self, segment: Segment) -> None:
-        if self._stalled:
-            self._stalled.append(segment)
-            return
-        delay = self._link.judge(segment.size)
-        if delay < 0:
-            self._stalled.append(segment)
-            self._stalled_since = self._scheduler.now
-            if not self._retrying:
-                self._retrying = True
-                first = self._knobs.retry_first
-                self._scheduler.after(first, self._retry, first)
-            return
-        self._depart(segment, delay)
+    def disturb(self, sockets: tuple[tcp.Socket, tcp.Socket] | None = None) -> None:
+        """Starts the model of TCP at both ends if a link has a rule, or goes on with the `sockets` of a handshake."""
         peer = self.peer
-        if peer._link.rules or peer.process.machine.halted:
-            self._watch_acknowledgements()
+        if sockets is None and not (self._link.rules or peer._link.rules):
+            return
+        if self._socket is None:
+            sockets = sockets or tcp.pair(self.process, self._link, peer.process, peer._link, self.segment_size)
+            for end, socket in zip((self, peer), sockets, strict=True):
+                end._socket, socket.broken = socket, end._break_after_data
+            if not peer.open:
+                sockets[1].forget()
+        for end in (self, peer):
+            assert end._socket is not None
+            end._socket.keep_alive(max(self._last_arrival, peer._last_arrival))
+
+    def _break_after_data(self, reason: str) -> None:
+        self.break_at(max(self._scheduler.now, self.peer._last_arrival), reason)
+
+    def _transmit(self, segment: Segment) -> None:
+        if self._socket is None or (self._socket.is_calm and not self._in_socket):
+            self._depart(segment, self._link.latency())
+            if self.peer.process.machine.halted:
+                self._watch_acknowledgements()
+            return
+        self._in_socket.append(segment)
+        self._scheduler.after(0, self._write, self._socket, segment)  # when it has all messages of this instant
+
+    def _write(self, socket: tcp.Socket, segment: Segment) -> None:
+        if self._last is segment:
+            self._last = None
+        socket.write(segment.size + LENGTH.size * len(segment.messages or ()) + TLS_RECORD, self._has_passed)
+
+    def _has_passed(self) -> None:
+        self._depart(self._in_socket.popleft(), 0)
 
     def _depart(self, segment: Segment, delay: int) -> None:
         transfer = segment.size * self._knobs.ns_per_byte
@@ -216,29 +235,11 @@ class SimConnection:
         if close is not None:
             self.breaks(close.reason)
 
-    def _retry(self, pause: int) -> None:
-        """Runs in the kernel: sends the oldest stalled segment again."""
-        if not self._stalled or not self.peer.open:
-            self._retrying = False
-            return
-        delay = DROP if self.process.machine.halted else self._link.judge(self._stalled[0].size)
-        if delay >= 0:
-            self._retrying = False
-            stalled, self._stalled = self._stalled, []
-            for segment in stalled:
-                self._depart(segment, delay)
-            return
-        knobs = self._knobs
-        now = self._scheduler.now
-        if self.open and not self.process.machine.halted and now - self._stalled_since >= knobs.user_timeout:
-            self.break_at(now, "timed out")
-        pause = min(2 * pause, knobs.retry_last)
-        self._scheduler.after(pause, self._retry, pause)
-
     def _watch_acknowledgements(self) -> None:
+        """The hypervisor keeps the packets for a halted machine, which acknowledges none."""
         if self._unacked_since < 0 and self.open and not self._acknowledged():
             self._unacked_since = self._scheduler.now
-            self._scheduler.after(self._knobs.retry_first, self._check_acknowledgements)
+            self._scheduler.after(self._knobs.poll, self._check_acknowledgements)
 
     def _acknowledged(self) -> bool:
         return not self.peer.process.machine.halted and self.peer._link.judge(0) >= 0
@@ -251,7 +252,7 @@ class SimConnection:
         if now - self._unacked_since >= self._knobs.user_timeout:
             self.break_at(now, "timed out: nothing is acknowledged")
             return
-        self._scheduler.after(self._knobs.retry_first, self._check_acknowledgements)
+        self._scheduler.after(self._knobs.poll, self._check_acknowledgements)
 
 
 def join(one: SimConnection, other: SimConnection) -> None:

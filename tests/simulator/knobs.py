@@ -3,6 +3,8 @@
 from random import Random
 
 from corral.base.time import MICROSECOND, MILLISECOND, SECOND
+from corral.real.net.network import HANDSHAKE_SECONDS
+from corral.real.net.transports.tcp import USER_TIMEOUT_MS
 
 
 class Knobs:
@@ -17,10 +19,10 @@ class Knobs:
         self.datagram_loss = 0.0  # on links between machines
         self.datagram_repeat = 0.0
         self.datagram_backlog = 512  # datagrams the kernel keeps for a process that does not read
-        self.user_timeout = 15 * SECOND  # unacknowledged data breaks a connection after this (TCP_USER_TIMEOUT)
-        self.connect_timeout = 5 * SECOND
-        self.retry_first = 200 * MILLISECOND
-        self.retry_last = 1600 * MILLISECOND
+        self.user_timeout = USER_TIMEOUT_MS * MILLISECOND  # unacknowledged data breaks a connection after this
+        self.connect_timeout = round(HANDSHAKE_SECONDS * SECOND)
+        self.poll = 200 * MILLISECOND  # between the tries to reach a silent machine, on links without a rule
+        self.notice = 1600 * MILLISECOND  # at most, until a connection notices a reboot, or that its time is over
         self.window = 256 << 10  # bytes that socket buffers take from a sender whose peer does not read
         self.drift_ppm = 100  # a clock's rate differs from true time by at most so many millionths
         self.disk_low = 60 * MICROSECOND

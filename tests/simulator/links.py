@@ -2,7 +2,7 @@
 
 A rule decides about one packet: pass, drop, or pass later. The rules of a link apply in the order in which they were
 added. The first one that drops decides; delays are added. A partition is a `Cut` on some links; a one-way partition is
-a `Cut` on one direction only.
+a `Cut` on one direction only. Each rule acts on datagrams and on all packets of TCP, also on its acknowledgements.
 """
 
 from collections.abc import Iterable
@@ -33,7 +33,7 @@ class Cut:
 
 
 class Loss:
-    """Each packet is lost with this probability; a connection sends it again a little later."""
+    """Each packet is lost with this probability; a connection sends it again after growing pauses."""
 
     def __init__(self, probability: float) -> None:
         self.probability = probability
@@ -46,7 +46,8 @@ class Loss:
 
 
 class Narrow:
-    """Packets of more than `size` bytes are lost, as on a network whose devices disagree about the MTU."""
+    """Packets with more than `size` bytes of payload are lost, as on a network whose devices disagree about the MTU.
+    A full packet of TCP has `tcp.SEGMENT` bytes, and all later data waits behind it."""
 
     def __init__(self, size: int) -> None:
         self.size = size

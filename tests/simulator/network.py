@@ -9,12 +9,14 @@ certificate. The caller then gets an OSError, as after a failed TLS handshake.
 import asyncio
 import errno
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
+from functools import partial
 from random import Random
 from typing import Any, Final
 
 from corral.base.endpoints import bare, host_of, split
 from corral.base.ids import NodeId
 from corral.base.world import Connection, ConnectionHandler, DatagramSocket, Listener
+from tests.simulator import tcp
 from tests.simulator.connection import SimConnection, join
 from tests.simulator.knobs import Knobs
 from tests.simulator.links import Cut, LaidRule, Rule, SimLink
@@ -30,6 +32,11 @@ DROP: Final = "drop"
 REJECT: Final = "reject"
 DATAGRAM_MAX: Final = 65_507
 HANDSHAKE_TRIPS: Final = 2  # TCP and TLS 1.3
+# The bytes of the flights of TLS, as measured with OpenSSL 3.0 and the certificates of a cluster.
+CLIENT_HELLO: Final = 517
+SERVER_CERTIFICATE: Final = 1300
+CLIENT_CERTIFICATE: Final = 1100
+GREETING: Final = 42
 
 
 class Fabric:
@@ -64,6 +71,10 @@ class Fabric:
     def relink(self) -> None:
         for link in self._links.values():
             self._lay(link)
+        for machine in dict.fromkeys(self.hosts.values()):
+            for process in machine.processes.values():
+                for end in process.connections:
+                    end.disturb()
 
     def _lay(self, link: SimLink) -> None:
         if self.hosts[link.source] is self.hosts[link.target]:
@@ -146,13 +157,13 @@ class Fabric:
     def orphaned(self, end: SimConnection) -> None:
         """The peer's machine lost power. This end notices it when its time-out is over, or soon after the reboot."""
         knobs = self.knobs
-        when = self.scheduler.now + knobs.user_timeout + self._rng.randrange(knobs.retry_last)
+        when = self.scheduler.now + knobs.user_timeout + self._rng.randrange(knobs.notice)
         end.break_at(when, "timed out")
         self._orphans.setdefault(end.peer.process.machine, []).append(end)
 
     def booted(self, machine: BareMachine) -> None:
         for end in self._orphans.pop(machine, []):
-            end.break_at(self.scheduler.now + self._rng.randrange(self.knobs.retry_last), "reset by the peer")
+            end.break_at(self.scheduler.now + self._rng.randrange(self.knobs.notice), "reset by the peer")
 
 
 class SimListener:
@@ -251,7 +262,8 @@ class SimDatagramSocket:
 
 
 class ConnectionAttempt:
-    """One connection attempt: a SYN over a link that may drop it, the listener's answer, and the way back."""
+    """One connection attempt. On links without a rule it is one trip to the listener and one back. Otherwise it has the
+    packets of Linux: SYN and SYN-ACK, each repeated after 1, 2 and 4 s, and then the flights of TLS."""
 
     def __init__(
         self,
@@ -262,6 +274,7 @@ class ConnectionAttempt:
         handler: ConnectionHandler,
         future: "asyncio.Future[SimConnection]",
         source: str,
+        segment_size: int,
     ) -> None:
         self._fabric = fabric
         self._scheduler = fabric.scheduler
@@ -276,6 +289,9 @@ class ConnectionAttempt:
         self._connection: SimConnection | None = None
         self._waiting_for: Process | None = None
         self._over = False
+        self._segment_size = segment_size
+        self._sockets: tuple[tcp.Socket, tcp.Socket] | None = None
+        self._has_answered = False  # The listener's kernel has seen a SYN.
         self._timeout = self._scheduler.after(
             fabric.knobs.connect_timeout,
             self._fail,
@@ -283,48 +299,108 @@ class ConnectionAttempt:
         )
 
     def start(self) -> None:
-        self._travel(self._link, self._at_listener)
-
-    def _travel(self, link: SimLink, then: Callable[[], None]) -> None:
-        """Sends a packet over the link; if it is dropped, sends it again later."""
         if self._over:
             return
-        delay = link.judge(64)
-        if delay < 0:
-            self._scheduler.after(self._fabric.knobs.retry_first, self._travel, link, then)
+        if self._link.rules or self._back.rules:
+            self._repeat(self._link, self._syn_arrives, tcp.SYN_RTO)
         else:
-            self._scheduler.after(delay * HANDSHAKE_TRIPS, then)
+            self._scheduler.after(self._link.latency() * HANDSHAKE_TRIPS, self._at_listener)
+
+    def _is_silent(self) -> bool:
+        machine = self._fabric.hosts[self._key[0]]
+        return not machine.powered or machine.halted or self._fabric.firewall(self._link.source, *self._key) == DROP
+
+    def _listener(self) -> SimListener | None:
+        is_rejected = self._fabric.firewall(self._link.source, *self._key) == REJECT
+        return None if is_rejected else self._fabric.listeners.get(self._key)
+
+    def _refusal(self) -> OSError:
+        return ConnectionRefusedError(errno.ECONNREFUSED, f"no process listens on {self._address}")
+
+    def _is_stranger(self, listener: SimListener) -> bool:
+        return listener.process.cluster != self._process.cluster or listener.process.node != self._node
+
+    def _refuse_stranger(self) -> None:
+        self._fabric.refused += 1
+        self._fail_from_afar(OSError(errno.EPROTO, f"{self._address} is not node {self._node} of this cluster"))
+
+    def _fail_from_afar(self, error: OSError) -> None:
+        if self._over:
+            return
+        delay = self._back.judge(0)
+        if delay < 0:
+            self._scheduler.after(tcp.SYN_RTO, self._fail_from_afar, error)
+        else:
+            self._scheduler.after(delay * HANDSHAKE_TRIPS, self._fail, error)
+
+    def _in_listener(self, listener: SimListener, step: Callable[[SimListener], None]) -> None:
+        """The handshake needs the process, so a paused process keeps the caller waiting."""
+        if self._over:
+            return
+        self._waiting_for = listener.process
+        listener.process.resources[self] = None
+        listener.process.loop.deliver(self._scheduler.now, step, listener)
+
+    # --- without a rule ---
 
     def _at_listener(self) -> None:
         """Runs in the kernel of the target machine."""
         if self._over:
             return
-        machine = self._fabric.hosts[self._key[0]]
-        verdict = self._fabric.firewall(self._link.source, *self._key)
-        if not machine.powered or machine.halted or verdict == DROP:
-            self._scheduler.after(self._fabric.knobs.retry_first, self._travel, self._link, self._at_listener)
+        if self._is_silent():
+            self._scheduler.after(self._fabric.knobs.poll, self.start)
+        elif (listener := self._listener()) is None:
+            self._fail_from_afar(self._refusal())
+        elif self._is_stranger(listener):
+            self._refuse_stranger()
+        else:
+            self._in_listener(listener, self._accept)
+
+    # --- packet by packet ---
+
+    def _send(self, link: SimLink, then: Callable[[], None]) -> None:
+        if (delay := link.judge(0)) >= 0:
+            self._scheduler.after(delay, then)
+
+    def _repeat(self, link: SimLink, then: Callable[[], None], pause: int) -> None:
+        if not self._over and self._sockets is None:
+            self._send(link, then)
+            self._scheduler.after(pause, self._repeat, link, then, 2 * pause)
+
+    def _syn_arrives(self) -> None:
+        if self._over or self._sockets is not None or self._is_silent():
             return
-        listener = self._fabric.listeners.get(self._key)
-        if listener is None or verdict == REJECT:
-            refusal = ConnectionRefusedError(errno.ECONNREFUSED, f"no process listens on {self._address}")
-            self._travel(self._back, lambda: self._fail(refusal))
-        elif listener.process.cluster != self._process.cluster or listener.process.node != self._node:
-            self._fabric.refused += 1
-            wrong = OSError(errno.EPROTO, f"{self._address} is not node {self._node} of this cluster")
-            self._travel(self._back, lambda: self._fail(wrong))
-        else:  # the handshake needs the process, so a paused process keeps the caller waiting
-            self._waiting_for = listener.process
-            listener.process.resources[self] = None
-            listener.process.loop.deliver(self._scheduler.now, self._accept, listener)
+        if (listener := self._listener()) is None:
+            self._send(self._back, partial(self._fail, self._refusal()))
+        elif self._has_answered:
+            self._send(self._back, partial(self._begin_tls, listener))
+        else:
+            self._has_answered = True
+            self._repeat(self._back, partial(self._begin_tls, listener), tcp.SYN_RTO)
+
+    def _begin_tls(self, listener: SimListener) -> None:
+        if not self._over and self._sockets is None:
+            self._sockets = tcp.pair(self._process, self._link, listener.process, self._back, self._segment_size)
+            self._sockets[0].write(CLIENT_HELLO, partial(self._hello_arrives, listener))
+
+    def _hello_arrives(self, listener: SimListener) -> None:
+        if self._fabric.listeners.get(self._key) is listener:
+            self._in_listener(listener, self._show_certificate)
+        else:
+            self.close()
+
+    def _show_certificate(self, listener: SimListener) -> None:
+        """Runs in the listener's process."""
+        assert self._sockets is not None
+        client, server = self._sockets
+        answer = partial(client.write, CLIENT_CERTIFICATE, partial(self._in_listener, listener, self._accept))
+        server.write(SERVER_CERTIFICATE, self._refuse_stranger if self._is_stranger(listener) else answer)
+
+    # --- the end ---
 
     def _accept(self, listener: SimListener) -> None:
         """Runs in the listener's process."""
         if self._over or self._fabric.listeners.get(self._key) is not listener:
-            return
-        delay = self._back.judge(64)
-        if delay < 0:
-            retry = self._scheduler.now + self._fabric.knobs.retry_first
-            listener.process.loop.deliver(retry, self._accept, listener)
             return
         self._wait_no_more()
         client, server, orphaned = self._process, listener.process, self._fabric.orphaned
@@ -332,10 +408,18 @@ class ConnectionAttempt:
         there = SimConnection(server, self._back, f"{server.name} with {client.name}", client.node, None, orphaned)
         self._connection = here
         here.handler = self._handler
+        here.segment_size = there.segment_size = self._segment_size
         join(here, there)
-        delay *= HANDSHAKE_TRIPS
-        there.not_before(self._scheduler.now + delay)
-        self._scheduler.after(delay, self._succeed, here)
+        if self._sockets is None and (self._link.rules or self._back.rules):
+            self._sockets = tcp.pair(client, self._link, server, self._back, self._segment_size)
+        if self._sockets is None:
+            delay = self._back.latency() * HANDSHAKE_TRIPS
+            there.not_before(self._scheduler.now + delay)
+            self._scheduler.after(delay, self._succeed, here)
+        else:
+            there.not_before(self._scheduler.now)
+            here.disturb(self._sockets)
+            self._sockets[1].write(GREETING, partial(self._succeed, here))
         there.handler = listener.accept(there)
 
     def _succeed(self, connection: SimConnection) -> None:
@@ -359,8 +443,7 @@ class ConnectionAttempt:
         """The process that should have accepted is gone."""
         self._wait_no_more()
         if self._fabric.hosts[self._key[0]].powered:
-            reset = ConnectionResetError(errno.ECONNRESET, f"{self._address} went away")
-            self._travel(self._back, lambda: self._fail(reset))
+            self._fail_from_afar(ConnectionResetError(errno.ECONNRESET, f"{self._address} went away"))
 
     def _wait_no_more(self) -> None:
         if self._waiting_for is not None:
@@ -372,6 +455,9 @@ class ConnectionAttempt:
         self._timeout.cancel()
         if self._connection is not None:
             self._connection.abort()
+        else:
+            for socket in self._sockets or ():
+                socket.forget()
 
 
 class SimNetwork:
@@ -391,10 +477,13 @@ class SimNetwork:
         keys = [(host, port) for host in hosts]
         return SimListener(fabric, process, keys, f"{host_of(address)}:{port}", accept)
 
-    async def connect(self, address: str, node: NodeId, handler: ConnectionHandler, *, source: str = "") -> Connection:
+    async def connect(
+        self, address: str, node: NodeId, handler: ConnectionHandler, *, source: str = "", small_packets: bool = False
+    ) -> Connection:
         self._process.check_alive()
         future: asyncio.Future[SimConnection] = asyncio.get_running_loop().create_future()
-        attempt = ConnectionAttempt(self._fabric, self._process, address, node, handler, future, source)
+        size = tcp.SMALL_SEGMENT if small_packets else tcp.SEGMENT
+        attempt = ConnectionAttempt(self._fabric, self._process, address, node, handler, future, source, size)
         attempt.start()
         try:
             return await future

@@ -142,12 +142,11 @@ def test_a_short_partition_delays_and_a_long_one_breaks() -> None:
 
         sim.network.partition(["n1"], ["n2"])
         connection.send([b"lost"])
-        await asyncio.sleep(8)
+        await asyncio.sleep(6)
         assert here.breaks == ["timed out"]
-        assert there.breaks == []  # it has sent no data, so it cannot notice the cut
-        sim.network.heal()
-        await asyncio.sleep(2)
-        assert (there.messages, there.breaks) == ([b"late"], ["reset by the peer"])
+        assert there.breaks == []  # it has sent no data, so only keepalive can notice the cut
+        await asyncio.sleep(5)
+        assert (there.messages, there.breaks) == ([b"late"], ["timed out: no answer to keepalive"])
 
     simulate(body, user_timeout=5 * SECOND)
 
