@@ -316,7 +316,7 @@ class Socket:
         completed: list[Then] = []
         for packet in packets:
             may_wait = packet.number == self._expected and not (self._held or self._delayed_ack)
-            if packet.number <= self._expected:
+            if packet.number in (self._expected - 1, self._expected):  # RFC 7323, 4.3
                 self._echo = stamp
             if packet.number >= self._expected:
                 self._held[packet.number] = packet

@@ -1,5 +1,6 @@
 """The simulator's TCP against Linux's. The figures were measured with real sockets between two network namespaces, with
-the options of the product, and without TCP_RTO_MAX_MS, which Linux 6.1 lacks."""
+the options of the product and CUBIC, and without TCP_RTO_MAX_MS and the linear time-outs of a SYN, which Linux 6.1
+lacks. Under a loss of 30 % in each direction, the share of slow round trips must agree within a factor of two."""
 
 import asyncio
 import contextlib
@@ -73,7 +74,7 @@ def test_the_pauses_double_so_a_cut_lasts_nearly_twice_as_long(cut, linux):
     assert measure(Cut(), Caller.trip, lasts=cut) == [pytest.approx(linux, rel=0.03)]
 
 
-@pytest.mark.parametrize(("size", "count", "linux"), [(200, 60, {2: 0.048, 6: 0.014}), (8000, 40, {2: 0.16, 6: 0.076})])
+@pytest.mark.parametrize(("size", "count", "linux"), [(200, 60, {2: 0.047, 6: 0.012}), (8000, 40, {2: 0.29, 6: 0.16})])
 def test_round_trips_under_loss_are_as_slow_as_on_linux(size, count, linux):
     async def trips(caller):
         times, end = [], caller._sim.now + 35 * SECOND
@@ -94,7 +95,7 @@ def test_a_connect_under_loss_is_as_slow_as_on_linux():
             await caller.connect()
         return (caller._sim.now - began) / SECOND
 
-    assert 0.28 / 2 < share(measure(Loss(0.3), dial, 200), over=2) < 0.28 * 2
+    assert 0.31 / 2 < share(measure(Loss(0.3), dial, 200), over=2) < 0.31 * 2
 
 
 @pytest.mark.parametrize(("cut", "connected"), [(0.5, 1), (1.5, 3)])
