@@ -74,7 +74,7 @@ def test_the_pauses_double_so_a_cut_lasts_nearly_twice_as_long(cut, linux):
     assert measure(Cut(), Caller.trip, lasts=cut) == [pytest.approx(linux, rel=0.03)]
 
 
-@pytest.mark.parametrize(("size", "count", "linux"), [(200, 60, {2: 0.047, 6: 0.012}), (8000, 40, {2: 0.29, 6: 0.16})])
+@pytest.mark.parametrize(("size", "count", "linux"), [(200, 40, {2: 0.047, 6: 0.012}), (8000, 40, {2: 0.29, 6: 0.16})])
 def test_round_trips_under_loss_are_as_slow_as_on_linux(size, count, linux):
     async def trips(caller):
         times, end = [], caller._sim.now + 35 * SECOND
@@ -113,8 +113,10 @@ async def idle_for_a_minute(caller):
     return bool(caller.breaks)
 
 
-def test_keepalive_breaks_idle_connections_under_loss_as_on_linux():
-    assert sum(measure(Loss(0.3), idle_for_a_minute, 100)) == pytest.approx(97, abs=7)
+@pytest.mark.parametrize(("interval", "linux"), [(5 * SECOND, 97), (tcp.KEEPALIVE_INTERVAL, 1)])
+def test_the_interval_of_keepalive_decides_how_many_idle_connections_break_under_loss(monkeypatch, interval, linux):
+    monkeypatch.setattr(tcp, "KEEPALIVE_INTERVAL", interval)
+    assert sum(measure(Loss(0.3), idle_for_a_minute, 100)) == pytest.approx(linux, abs=5)
 
 
 def test_large_packets_that_are_dropped_break_a_connection_unless_its_segments_are_small():

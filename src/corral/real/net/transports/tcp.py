@@ -21,9 +21,15 @@ PORT_TRIES: Final = 10  # for a port that is free at every address
 ABSENT: Final = frozenset((errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT))  # the machine does not have this address
 IP_FREEBIND: Final = 15  # of Linux, also for IPv6: binds to an address that the machine does not have yet
 IP_BIND_ADDRESS_NO_PORT: Final = 24  # of Linux, also for IPv6: `connect` chooses the port, as without `bind`
-# Data that is unacknowledged for so long breaks a connection (comm detects failures sooner)
+TCP_RTO_MAX_MS: Final = 44  # of Linux 6.15 and later
+# A connection breaks when data or keepalive has had no answer for so long (comm detects failures sooner).
 USER_TIMEOUT_MS: Final = 15_000
-KEEPALIVE: Final = ((socket.TCP_KEEPIDLE, 5), (socket.TCP_KEEPINTVL, 5), (socket.TCP_KEEPCNT, 3))
+# With TCP_USER_TIMEOUT the kernel ignores TCP_KEEPCNT (`tcp_keepalive_timer`). So the interval decides how many probes
+# may be lost: here ten are sent before the time is over.
+KEEPALIVE: Final = ((socket.TCP_KEEPIDLE, 5), (socket.TCP_KEEPINTVL, 1))
+# The longest pause before a retransmission, and the least that Linux allows. Otherwise the pauses double, and a
+# connection is silent for up to twice as long as its network.
+RTO_MAX_MS: Final = 1000
 
 
 @final
@@ -242,3 +248,5 @@ def _tune(sock: socket.socket) -> None:
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, USER_TIMEOUT_MS)
     for option, value in KEEPALIVE:
         sock.setsockopt(socket.IPPROTO_TCP, option, value)
+    with contextlib.suppress(OSError):  # an earlier kernel
+        sock.setsockopt(socket.IPPROTO_TCP, TCP_RTO_MAX_MS, RTO_MAX_MS)
