@@ -22,7 +22,7 @@ from tests.simulator.process import Process
 
 TIMESTAMPS: Final = 12  # bytes of options in each segment
 SEGMENT: Final = 1460 - TIMESTAMPS  # the payload of a full packet on Ethernet
-SMALL_SEGMENT: Final = 1200 - TIMESTAMPS
+SMALL_SEGMENT: Final = product.SMALL_SEGMENT - TIMESTAMPS
 TICK: Final = 4 * MILLISECOND
 RTO_MIN: Final = 200 * MILLISECOND + TICK
 SYN_RTO: Final = SECOND

@@ -115,11 +115,13 @@ class Network(Protocol):
         reaches it. `beside` are other listeners of the same owner. An address at which one of them listens already, for
         instance by another name, is no error; a connection to it then reaches either."""
 
-    async def connect(self, address: str, node: NodeId, handler: ConnectionHandler, *, source: str = "") -> Connection:
+    async def connect(
+        self, address: str, node: NodeId, handler: ConnectionHandler, *, source: str = "", small_packets: bool = False
+    ) -> Connection:
         """Raises ConnectionRefusedError if no process listens there, which means that the peer's process is gone.
         Raises another OSError for every other failure, also when the peer's certificate does not name `node` of this
         cluster. The connection comes from the host of `source`, an address at which this process listens, if that is
-        possible."""
+        possible. With `small_packets` it avoids large packets in both directions, if the transport can."""
 
     async def datagrams(
         self, address: str, deliver: Callable[[str, bytes], None], *, beside: Sequence[DatagramSocket] = ()

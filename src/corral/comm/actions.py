@@ -36,15 +36,16 @@ class Shut:
 @final
 class Connect:
     """Connect to the address, which must show a certificate of `node`; answer with `connected` or `connect_failed`.
-    `source` is our own address on that link, or empty."""
+    `source` is our own address on that link, or empty. `small_packets` is as for `Network.connect`."""
 
-    __slots__ = ("address", "attempt", "node", "source")
+    __slots__ = ("address", "attempt", "node", "small_packets", "source")
 
-    def __init__(self, attempt: int, address: str, node: NodeId, source: str) -> None:
+    def __init__(self, attempt: int, address: str, node: NodeId, source: str, small_packets: bool) -> None:
         self.attempt = attempt
         self.address = address
         self.node = node
         self.source = source
+        self.small_packets = small_packets
 
 
 @final

@@ -3,6 +3,8 @@
 The routes are tried in their order, each a little later than the one before, and without waiting for its result. So a
 link that drops packets delays a connection only by that little. (RFC 8305 does the same with the addresses of a host.)
 The first attempt that succeeds ends the others. A route whose attempt fails is tried again after a pause.
+
+  COMM-16 The next connection on a route on which messages have stalled has small packets, and no other one has.
 """
 
 from typing import Final, final
@@ -33,7 +35,8 @@ class _Try:
 @final
 class Dialer:
     """The owner calls `tick` at `deadline`. `backoff` is the next pause.
-    `errors` has the last failure for each address."""
+    `errors` has the last failure for each address. `stalled` is the address at which messages have stalled, until a
+    session is connected there again."""
 
     def __init__(self, shared: Shared, node: NodeId) -> None:
         self._shared = shared
@@ -42,6 +45,7 @@ class Dialer:
         self.backoff = shared.limits.backoff_min_ns
         self.deadline: Instant = FOREVER
         self.errors: dict[str, str] = {}
+        self.stalled = ""
 
     def plan(self, now: Instant, routes: tuple[Route, ...], delay: Nanoseconds) -> None:
         """Tries these routes and no others, the first one after `delay`. An attempt that is under way goes on."""
@@ -88,6 +92,8 @@ class Dialer:
         each.attempt = 0
         each.at = FOREVER
         each.refused = refused
+        if refused and each.route.address == self.stalled:
+            self.stalled = ""  # The process has ended, which explains the stall.
         if len(self.errors) >= ERRORS_MAX:
             self.errors.clear()
         self.errors[each.route.address] = reason
@@ -128,5 +134,6 @@ class Dialer:
                 each.attempt = self._shared.next_attempt()
                 each.at = now + self._shared.limits.handshake_ns
                 each.tried = True
-                self._shared.out.append(Connect(each.attempt, each.route.address, self._node, each.route.source))
+                source, address = each.route
+                self._shared.out.append(Connect(each.attempt, address, self._node, source, address == self.stalled))
             self.deadline = min(self.deadline, each.at)

@@ -428,6 +428,7 @@ class SessionEngine:
                 self._wake(self._detours.deadline)
                 return False
             self._detours.avoid(now, self.via)
+            self._stalled()
             self._shared.out.append(Stuck(self.peer.node, self.via))
         if self.connection:  # HELLO names the last received message, so none may arrive here after it
             self._shared.out.append(Shut(self.connection))
@@ -479,6 +480,11 @@ class SessionEngine:
         self._lost_at = now + self._shared.limits.session_timeout_ns
         self._wake(self._lost_at)
         self._dialer.backoff = self._shared.limits.backoff_min_ns
+
+    def _stalled(self) -> None:
+        """The route of the connection may drop large packets (COMM-16). Only the caller can choose their size."""
+        if self.caller and self.connection:
+            self._dialer.stalled = self.via
 
     def _drop_greeting(self) -> None:
         if self._greeting:
@@ -621,6 +627,7 @@ class SessionEngine:
         elif self.connection and hello.attempt == self._seen_attempt:
             connection = self.connection
             self._detours.avoid(now, self.via)  # The end of the connection has not arrived on that route.
+            self._stalled()
             self._shared.out.append(Shut(connection))
             self.broken(now, connection, "the peer lost it")
         if not (self.connection or self._greeting):
@@ -661,6 +668,8 @@ class SessionEngine:
         self.connection = connection
         self._refusal = 0
         self._dialer.errors.clear()
+        if self.via == self._dialer.stalled:
+            self._dialer.stalled = ""
         self._hint = None
         self._lost_at = FOREVER
         limits, identity = self._shared.limits, self._shared.identity
@@ -742,6 +751,7 @@ class SessionEngine:
         messages sent before the last check but one must be acknowledged by now (COMM-4)."""
         before, last = self._age_marks
         if self._acked < before:
+            self._stalled()
             self.end(now, wire.CLOSE_STALLED, f"{self.queued_frames} messages are not acknowledged in time")
             return
         self._age_marks = (last, self._sent)

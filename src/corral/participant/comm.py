@@ -331,7 +331,9 @@ class NativeComm:
     async def _dial(self, action: Connect) -> None:
         wire = self._wire()
         try:
-            connection = await self._world.network.connect(action.address, action.node, wire, source=action.source)
+            connection = await self._world.network.connect(
+                action.address, action.node, wire, source=action.source, small_packets=action.small_packets
+            )
         except (OSError, ValueError) as error:  # ValueError: the address that a peer announced is invalid
             self._dials.pop(action.attempt, None)
             reason = str(error.strerror or error) if isinstance(error, OSError) else str(error)

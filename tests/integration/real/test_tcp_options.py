@@ -92,3 +92,16 @@ def test_data_arrives_within_a_second_after_a_cut(network, connect):
     for end in (caller, callee):
         end.settimeout(2)
         assert end.recv(1) == b"x"
+
+
+def test_only_small_packets_pass_a_port_that_drops_large_ones(network, connect):
+    for node in (1, 2):
+        network.run(node, "ip", "link", "set", "eth0", "gso_max_segs", "1")
+        network.run(node, "nft", "add", "rule", "ip", "faults", "arrive", "meta length > 1280 drop")
+    caller, callee = connect("connect_with_small_packets")
+    passes(caller, callee, 10_000)
+    passes(callee, caller, 10_000)
+    caller, callee = connect()
+    callee.settimeout(0.5)
+    with pytest.raises(TimeoutError):
+        passes(caller, callee, 10_000)

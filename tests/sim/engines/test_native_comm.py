@@ -4,15 +4,20 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any
 
+import pytest
+
 from corral.api.comm import PeerDown, PeerUp
 from corral.base.ids import MemberId
 from corral.base.time import MILLISECOND, SECOND
 from corral.base.world import World
 from corral.comm.actions import Rejected
+from corral.comm.session import SessionEngine
 from corral.participant.comm import Limits, NativeComm
-from tests.simulator.links import Delay, Loss, Repeat
+from tests.simulator import tcp
+from tests.simulator.links import Delay, Loss, Narrow, Repeat
 from tests.simulator.process import Process
 from tests.simulator.simulation import Simulation
+from tests.support.plants.beside import caught_by
 
 PORT = 64
 UUID = bytes(range(16))
@@ -165,6 +170,52 @@ def test_a_partition_ends_the_session_and_its_healing_begins_another() -> None:
         await one.send(other, b"heard")
         await asyncio.sleep(1)
         assert other.payloads() == [b"heard"]
+
+    two(body)
+
+
+def segments(side: Member) -> list[int]:
+    return [end.segment_size for end in side.process.connections]
+
+
+def test_after_a_stall_a_session_passes_a_port_that_drops_large_packets() -> None:
+    for index in (0, 1):
+
+        async def body(sim: Simulation, *members: Member, index: int = index) -> None:
+            sender, receiver = members[index], members[1 - index]
+            assert segments(sender) == [tcp.SEGMENT], "COMM-16"
+            sim.network.lay(Narrow(1300), ["n1"], ["n2"], both=True)
+            await sender.send(receiver, bytes(5000))
+            await asyncio.sleep(3)
+            for source, target in (members, members[::-1]):
+                await source.send(target, bytes(60_000))
+            await asyncio.sleep(20)
+            for side in members:
+                assert side.payloads() == [bytes(60_000)], "COMM-16"
+                assert [type(change) for change in side.changes()] == [PeerUp, PeerDown, PeerUp]
+            await sender.call(lambda: sender.comm.end_session(receiver.me, "for a test"))
+            await asyncio.sleep(1)
+            assert segments(sender) == [tcp.SEGMENT], "COMM-16"
+
+        two(body)
+
+
+@caught_by("COMM-16", test_after_a_stall_a_session_passes_a_port_that_drops_large_packets)
+def test_plant_a_stall_is_forgotten(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(SessionEngine, "_stalled", lambda self: None)
+
+
+def test_the_successor_of_a_process_that_hung_gets_full_packets() -> None:
+    async def body(sim: Simulation, one: Member, other: Member) -> None:
+        other.process.pause()
+        await one.send(other, b"never")
+        await asyncio.sleep(3)
+        assert "not acknowledged in time" in one.changes()[1].reason
+        other.process.kill()
+        await asyncio.sleep(2)
+        await member(sim, 2, [1], incarnation=2)
+        await asyncio.sleep(2)
+        assert segments(one) == [tcp.SEGMENT], "COMM-16"
 
     two(body)
 

@@ -128,13 +128,18 @@ class RealNetwork:
         self._open.add(listener)
         return listener
 
-    async def connect(self, address: str, node: NodeId, handler: ConnectionHandler, *, source: str = "") -> Connection:
+    async def connect(
+        self, address: str, node: NodeId, handler: ConnectionHandler, *, source: str = "", small_packets: bool = False
+    ) -> Connection:
         certificate, transport = self._present_certificate(), self._transport
         stream = MessageStream(self._turn, self._fatal, self.open_streams)
         try:
             async with asyncio.timeout(HANDSHAKE_SECONDS):
                 with transport.blaming("connect"):
-                    sock = connected(await transport.provider.connect(address, source))
+                    connect = transport.provider.connect
+                    if small_packets:
+                        connect = getattr(transport.provider, "connect_with_small_packets", connect)
+                    sock = connected(await connect(address, source))
                 context = certificate.client_context
                 await connect_tls(self._loop, sock, context, stream, transport.hang_up, server_side=False)
                 self._check_node(stream, address, node)

@@ -30,6 +30,7 @@ KEEPALIVE: Final = ((socket.TCP_KEEPIDLE, 5), (socket.TCP_KEEPINTVL, 1))
 # The longest pause before a retransmission, and the least that Linux allows. Otherwise the pauses double, and a
 # connection is silent for up to twice as long as its network.
 RTO_MAX_MS: Final = 1000
+SMALL_SEGMENT: Final = 1200  # Its packets fit 1280 bytes, the smallest MTU of IPv6.
 
 
 @final
@@ -61,14 +62,23 @@ class TcpTransport:
             task.cancel()
 
     async def connect(self, address: str, source: str) -> socket.socket:
-        """A TCP connection to the first of the host's addresses that answers. ConnectionRefusedError: no process
-        listens."""
+        return await self._connect(address, source, 0)
+
+    async def connect_with_small_packets(self, address: str, source: str) -> socket.socket:
+        """The SYN announces the size, so it holds in both directions, whatever the version of the peer."""
+        return await self._connect(address, source, SMALL_SEGMENT)
+
+    async def _connect(self, address: str, source: str, segment: int) -> socket.socket:
+        """A TCP connection to the first of the host's addresses that answers. With a `segment` of 0 the kernel chooses
+        the size. ConnectionRefusedError: no process listens."""
         found = await self._look_up(address, socket.SOCK_STREAM)
         errors: list[OSError] = []
         for family, kind, protocol, _, name in found:
             sock = socket.socket(family, kind | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC, protocol)
             try:
                 _tune(sock)
+                if segment:
+                    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, segment)
                 self._bind_source(sock, source, name[0])
                 await self._loop.sock_connect(sock, name)
             except OSError as error:
