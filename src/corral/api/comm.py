@@ -18,12 +18,14 @@ class PeerUp(NamedTuple):
 
 
 class PeerDown(NamedTuple):
-    """The session is over. `refused`: the reconnect was refused, so no process listens at that address any more."""
+    """The session is over. `refused`: the reconnect was refused, so no process listens at that address any more.
+    `datagrams_pass`: the heartbeats between two corralds go on for a while without the session."""
 
     peer: MemberId
     session: int
     reason: str
     refused: bool = False
+    datagrams_pass: bool = False
 
 
 class Comm(Protocol):

@@ -114,6 +114,7 @@ class Limits:
     and so may the handshake after it. stall_ns: a message that is not acknowledged for this long (checked twice in that
     time) breaks the session. One and a half times this value is less than `recover`, because the recovery coordinator
     decides after `recover` which member is unreachable: by then every other broken session must have ended too.
+    outlast_ns: datagrams pass for this long after a session, so a link that they keep up ends within `recover`.
     queue_bytes: more unacknowledged bytes than this break the session (user ports raise Busy at `user_queue_bytes`).
     ack_delay_ns, ack_frames: a pure ACK is sent when no other frame has carried the acknowledgement for that long, or
     after that many frames. strangers, strangers_per_node: accepted connections that have not yet sent a valid HELLO;
@@ -126,6 +127,7 @@ class Limits:
         session_timeout_ns: Nanoseconds,
         handshake_ns: Nanoseconds,
         stall_ns: Nanoseconds,
+        outlast_ns: Nanoseconds = 0,
         queue_bytes: int = QUEUE_BYTES_MAX,
         user_queue_bytes: int = USER_QUEUE_BYTES_MAX,
         ack_delay_ns: Nanoseconds = 20 * MILLISECOND,
@@ -139,6 +141,7 @@ class Limits:
         self.session_timeout_ns = session_timeout_ns
         self.handshake_ns = handshake_ns
         self.stall_ns = stall_ns
+        self.outlast_ns = outlast_ns
         self.queue_bytes = queue_bytes
         self.user_queue_bytes = user_queue_bytes
         self.ack_delay_ns = ack_delay_ns
@@ -161,10 +164,12 @@ class Limits:
 
     @staticmethod
     def for_detect(detect_ns: Nanoseconds, recover_ns: Nanoseconds | None = None) -> "Limits":
+        recover_ns = 5 * detect_ns if recover_ns is None else recover_ns
         return Limits(
             session_timeout_ns=detect_ns,
             handshake_ns=max(detect_ns, SECOND),  # a TLS handshake is slow on a saturated machine
-            stall_ns=(5 * detect_ns if recover_ns is None else recover_ns) * 3 // 5,
+            stall_ns=recover_ns * 3 // 5,
+            outlast_ns=recover_ns - detect_ns,
         )
 
 

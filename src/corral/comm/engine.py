@@ -305,9 +305,9 @@ class CommEngine:
     # --- datagrams ----------------------------------------------------------------------------------------------------
 
     def seal(self, peer: MemberId, payload: bytes) -> tuple[tuple[Route, ...], bytes] | None:
-        """A datagram and the routes on all of which it must be sent, or None without a session."""
-        session = self.session_of(peer)
-        if session is None or session.sealer is None:
+        """A datagram and the routes on all of which it must be sent, or None without keys (`keys.py`)."""
+        session = self._expected(peer)
+        if session is None or session.sealer is None or session.peer != peer:
             return None
         routes = session.contact.routes
         return routes, session.sealer.seal(payload, seal.COPIED if len(routes) > 1 else seal.SINGLE)
@@ -320,8 +320,8 @@ class CommEngine:
         return session.sealer.seal(payload, kind)
 
     def open(self, datagram: bytes) -> tuple[MemberId, int, bytes] | None:
-        """Sender, kind and payload of a fresh and authentic datagram of a living session. Anything else is counted,
-        except the copies from other links."""
+        """Sender, kind and payload of a fresh and authentic datagram. Anything else is counted, except the copies from
+        other links."""
         counters = self._shared.counters
         try:
             header = seal.parse(datagram)
@@ -329,7 +329,7 @@ class CommEngine:
             counters.reject("malformed datagram", None, str(error))
             return None
         session = self._nodes.get(header.node) if header.serial == 0 else self._member_with(header.node, header.serial)
-        opener = None if session is None or not session.alive else session.opener(header.key_id)
+        opener = None if session is None else session.keys.opener(header.key_id)
         if session is None or opener is None:
             # This is normal between a crash and the next session, so it is counted but not logged.
             kind = seal.FINDINGS[seal.UNKNOWN_KEY]
@@ -342,6 +342,7 @@ class CommEngine:
             # Nothing about the sender is proven, so the claimed node must not decide whether this is logged.
             counters.reject(seal.FINDINGS[finding], None, f"claims to be of node {header.node}")
             return None
+        session.keys.opened(opener)
         return session.peer, header.kind, seal.payload_of(datagram)
 
     def _member_with(self, node: NodeId, serial: int) -> SessionEngine | None:

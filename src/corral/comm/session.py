@@ -55,6 +55,7 @@ from corral.comm.contact import Contact, Route
 from corral.comm.detours import Detours
 from corral.comm.dialer import Dialer
 from corral.comm.handshake import check_welcome, hello_from, welcome_from
+from corral.comm.keys import DatagramKeys
 from corral.comm.seal import Opener, Sealer, derive
 from corral.comm.shared import Shared
 from corral.comm.wire import Close, Hello, Refuse, Welcome
@@ -112,8 +113,7 @@ class SessionEngine:
         self._ack_at: Instant = FOREVER
         self._age_at: Instant = FOREVER
         self._age_marks = (0, 0)  # _sent at the last check and at the one before
-        self._sealer: Sealer | None = None
-        self._openers: list[Opener] = []
+        self.keys: Final = DatagramKeys()
 
     # --- state that the runner and the statistics read ----------------------------------------------------------------
 
@@ -127,13 +127,7 @@ class SessionEngine:
 
     @property
     def sealer(self) -> Sealer | None:
-        return self._sealer
-
-    def opener(self, key_id: int) -> Opener | None:
-        for opener in self._openers:
-            if opener.key_id == key_id:
-                return opener
-        return None
+        return self.keys.sealer
 
     def count(self, counters: CommCounters) -> None:
         """Adds the traffic of the living session; the shared counters already contain the ended ones."""
@@ -294,6 +288,8 @@ class SessionEngine:
                 return "an ACK with a body"
             return "" if self._acknowledged(other.ack) else f"ACK of {other.ack} of {self._sent}"
         if isinstance(body, Close):
+            if body.code not in (wire.CLOSE_STALLED, wire.CLOSE_OVERFLOW):
+                self.keys.clear()
             self._end(now, f"the peer ended the session: {printable(body.reason)}", code=None)
             return ""
         return f"frame kind {other.kind} on an open connection"
@@ -313,6 +309,7 @@ class SessionEngine:
     def _offend(self, now: Instant, problem: str) -> None:
         """The peer broke the protocol on an open connection."""
         self._shared.counters.reject("protocol error in a session", self.peer.node, problem)
+        self.keys.clear()
         self._end(now, f"protocol error: {problem}", code=wire.CLOSE_PROTOCOL)
 
     def _end(self, now: Instant, reason: str, *, code: int | None, refused: bool = False) -> None:
@@ -335,9 +332,12 @@ class SessionEngine:
         self._lost_at = self._ack_at = self._age_at = FOREVER
         self._sent = self._acked = self._received = self._received_acked = self._head = self._unacked_bytes = 0
         self._unacked.clear()
-        self._sealer = None
-        self._openers.clear()
-        out.append(PeerDown(self.peer, self.session, reason, refused))
+        if refused or not self.features & self._shared.identity.features & wire.FEATURE_OUTLAST:
+            self.keys.clear()  # The peer is gone, or one side has a version without OUTLAST.
+        elif self.sealer is not None:
+            self.keys.deadline = now + self._shared.limits.outlast_ns
+            self._wake(self.keys.deadline)
+        out.append(PeerDown(self.peer, self.session, reason, refused, self.sealer is not None))
         if self.caller or not refused:
             limits = self._shared.limits
             self._dialer.backoff = limits.backoff_min_ns if self.caller else limits.backoff_max_ns
@@ -347,6 +347,7 @@ class SessionEngine:
 
     def forget(self, now: Instant, code: int, reason: str) -> None:
         """The peer is no longer expected: end the session and stop connecting."""
+        self.keys.clear()
         self.end(now, code, reason)
         self._dialer.stop()
         self._drop_greeting()
@@ -585,6 +586,7 @@ class SessionEngine:
         """The corrald of the peer's node shows its incarnation, which may be newer but never older (COMM-5)."""
         assert peer.incarnation >= self.peer.incarnation, "COMM-5"
         if peer != self.peer:
+            self.keys.clear()
             self._end(now, f"the peer restarted as incarnation {peer.incarnation}", code=None)
             self.peer = peer
             if not self.caller:
@@ -594,6 +596,8 @@ class SessionEngine:
     def _met(self, body: Hello | Welcome) -> None:
         self.features = body.compatible
         if body.process is not None:
+            if self.life != (body.me.incarnation, body.process):
+                self.keys.clear()  # A node that has lost its state may repeat an incarnation.
             self.life = body.me.incarnation, body.process
 
     # --- the callee's half -----------------------------------------------------------------------------------------
@@ -680,12 +684,12 @@ class SessionEngine:
         self._shared.counters.welcomed(self.peer.node)
         # Versions without LINKS change the keys of datagrams with each connection. Then a WELCOME that is lost with its
         # link would stop the heartbeats on all links.
-        if self._sealer is None or not self.features & identity.features & wire.FEATURE_LINKS:
+        if not self.alive or not self.features & identity.features & wire.FEATURE_LINKS:
             key_id = self._seen_attempt
             me = identity.me
-            self._sealer = Sealer(derive(caller_half, callee_half, self.caller), key_id, me.node, me.serial)
+            sealer = Sealer(derive(caller_half, callee_half, self.caller), key_id, me.node, me.serial)
             opener = Opener(derive(caller_half, callee_half, not self.caller), key_id)
-            self._openers = [opener, *self._openers[:1]]
+            self.keys.take(sealer, opener, peer_has_them=self.caller or self.alive)
 
     def _begin(self, now: Instant) -> None:
         assert not self.alive, "COMM-2"
@@ -733,6 +737,8 @@ class SessionEngine:
             self._retry(now)
         if now >= self._lost_at:
             self._end(now, f"no connection for {limits.session_timeout_ns // 1_000_000} ms", code=None)
+        if now >= self.keys.deadline:
+            self.keys.clear()
         if now >= self._ack_at:
             self._ack_at = FOREVER
             if self._received != self._received_acked and self.connection:
@@ -744,7 +750,7 @@ class SessionEngine:
         if now >= self._dialer.deadline:
             self._dialer.tick(now, self._urgent())
         self.deadline = min(self._dialer.deadline, self._greeting_at, self._lost_at, self._ack_at, self._age_at)
-        self._wake(self._detours.deadline)
+        self._wake(min(self._detours.deadline, self.keys.deadline))
 
     def _check_age(self, now: Instant) -> None:
         """Called twice per stall time:

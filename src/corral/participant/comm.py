@@ -299,7 +299,7 @@ class NativeComm:
 
     def datagram(self, peer: MemberId, payload: bytes) -> None:
         """Sends a datagram on all links with best effort: authenticated, at most PAYLOAD_MAX bytes, dropped without a
-        session. It is delivered at most once."""
+        session, unless its PeerDown has `datagrams_pass`. It is delivered at most once."""
         assert len(payload) <= PAYLOAD_MAX
         sealed = self._engine.seal(peer, payload)
         if sealed is not None:
@@ -376,7 +376,7 @@ class NativeComm:
             pong = self._engine.seal_probe(peer, PONG, payload)
             if pong is not None:
                 self.listeners.send(ours, its, pong)
-        elif peer in self._up:
+        elif kind != PONG or peer in self._up:
             deliver = self._pongs if kind == PONG else self._datagrams
             if deliver is not None:
                 deliver(peer, payload)
