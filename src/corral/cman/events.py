@@ -1,14 +1,14 @@
 """Input and output events of the two engines of cman. Messages are in `wire.py`.
 
 HeartbeatEngine  in:  PeerUp, PeerDown (api.comm), Received, Accepted, Installed, RecordChanged, FlagsChanged, Proved,
-                      StateHangs, TICK
+                      StateHangs, ViewWaits, TICK
                  out: LinkUp, LinkDown, ConnectivityChanged, LeaseExtended, LeaseLapsed
 MembershipEngine in:  PeerUp, PeerDown, Received, ConnectivityChanged, Attach, Active, Recovered, Leave,
                       ServicesStopped, KnownElsewhere, FencingNow, Expel, OtherFenced, Change, TICK
                  out: StopServices, Accepted, Installed, RecordChanged, FlagsChanged, Excluded, Outdated, Left,
-                      CleanlyStopped, ExpelFailed
-The owner of the engines passes ConnectivityChanged to the MembershipEngine, and Accepted, Installed, RecordChanged and
-FlagsChanged to the HeartbeatEngine, in the same loop turn.
+                      CleanlyStopped, ExpelFailed, ViewWaits
+The owner of the engines passes ConnectivityChanged to the MembershipEngine, and Accepted, Installed, RecordChanged,
+FlagsChanged and ViewWaits to the HeartbeatEngine, in the same loop turn.
 """
 
 from typing import NamedTuple
@@ -71,6 +71,10 @@ class FlagsChanged(NamedTuple):
     """WILLING, FORGOTTEN and STATEFUL of the MembershipEngine; the HeartbeatEngine sets the other flags itself."""
 
     flags: int
+
+
+class ViewWaits(NamedTuple):
+    """This node needs another view, so no link may outlast its session any more (CMAN-29)."""
 
 
 class StateHangs(NamedTuple):
@@ -229,6 +233,7 @@ HeartbeatEvent = (
     | Proved
     | LeaseGivenUp
     | StateHangs
+    | ViewWaits
     | Tick
 )
 

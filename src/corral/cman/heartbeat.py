@@ -46,6 +46,7 @@ from corral.cman.events import (
     RecordChanged,
     Row,
     StateHangs,
+    ViewWaits,
 )
 from corral.cman.leaseguard import LeaseGuard
 from corral.cman.quorum import known_nodes, shortest_lease_ns
@@ -65,6 +66,7 @@ class HeartbeatLink:
         self.node: Final[NodeId] = peer.node
         self.incarnation: Final[Incarnation] = peer.incarnation
         self.session: int | None = session
+        self.outlasts_since: Instant | None = None  # the end of its last session, if heartbeats have gone on (CMAN-29)
         self.counter = 0  # the newest counter received from it
         self.counter_at: Instant = 0
         self.round_trip_ns: Nanoseconds = 0  # an average of the last ones; 0: not known
@@ -153,7 +155,9 @@ class HeartbeatEngine:
             self._guard.session_begun(NodeIncarnation(event.peer.node, event.peer.incarnation))
             self._peer_up(now, event.peer, event.session)
         elif isinstance(event, PeerDown):
-            self._peer_down(event)
+            self._peer_down(now, event)
+        elif isinstance(event, ViewWaits):
+            self._view_waits()
         elif isinstance(event, Accepted):
             self._accepted(now, event.view)
         elif isinstance(event, Installed):
@@ -221,13 +225,22 @@ class HeartbeatEngine:
         self._links[peer.node] = HeartbeatLink(peer, session)
         self._beat_soon(now)
 
-    def _peer_down(self, event: PeerDown) -> None:
+    def _peer_down(self, now: Instant, event: PeerDown) -> None:
         link = self._links.get(event.peer.node)
         if link is None or link.peer != event.peer or link.session != event.session:
             return
         link.session = None
+        link.outlasts_since = now if event.datagrams_pass and link.up else None
         if event.refused:
             self._link_down(link, "its corrald refuses connections")
+
+    def _view_waits(self) -> None:
+        """Lets each link without a session expire as if its heartbeats had ended with that session."""
+        for link in self._links.values():
+            if link.session is None and link.outlasts_since is not None:
+                link.received_at = min(link.received_at, link.outlasts_since)
+                link.outlasts_since = None
+                self._expiry = min(self._expiry, self._expires(link))
 
     def _expires(self, link: HeartbeatLink) -> Instant:
         """Returns the time at which a link expires: `detect` after the newest message of the peer. The peer cannot
@@ -244,18 +257,21 @@ class HeartbeatEngine:
         """Allows for a time in which this node or its loop did not run. The node could not receive heartbeats in that
         time, so no peer was silent."""
         for link in self._links.values():
+            if link.outlasts_since is not None:
+                link.outlasts_since += late
             link.received_at += late
             link.ack_at += late
 
     def _link_down(self, link: HeartbeatLink, reason: str) -> None:
         if link.up:
             link.up = False
+            link.outlasts_since = None
             self._changed = True
             self._out.emit.append(LinkDown(link.node, link.incarnation, reason))
 
     def _received(self, now: Instant, peer: MemberId, beat: Heartbeat) -> None:
         link = self._links.get(peer.node)
-        if link is None or link.session is None or link.peer != peer or not self._plausible(beat):
+        if link is None or not _has_heartbeats(link) or link.peer != peer or not self._plausible(beat):
             self.dropped += 1
             return
         if beat.counter <= link.counter:
@@ -421,7 +437,7 @@ class HeartbeatEngine:
         flags = self._own_flags()
         for node in sorted(self._links):
             link = self._links[node]
-            if link.session is None:
+            if not _has_heartbeats(link):
                 continue
             echo = self._echo(now, link)
             held_us = max(1, (now - link.counter_at) // MICROSECOND) if link.counter else 0
@@ -446,6 +462,10 @@ class HeartbeatEngine:
             return 0
         self._guard.extended(member, link.counter, now)
         return link.counter
+
+
+def _has_heartbeats(link: HeartbeatLink) -> bool:
+    return link.session is not None or link.outlasts_since is not None
 
 
 def _newest_echoed(echoes: list[tuple[int, NodeId]], tally: Tally) -> int:

@@ -240,7 +240,6 @@ class LocalMember:
             self.send(node, Install(view.id))  # the first one may have been lost with the old session
 
     def session_lost(self, peer: MemberId) -> None:
-        self.kept_out.reported(peer.node, ())
         if self.view is not None and self.view.incarnation_of(peer.node) == peer.incarnation:
             self.broken = True
 

@@ -16,6 +16,7 @@ CMAN-3   A node accepts only what it promised: promised == (epoch, coordinator) 
 CMAN-5   If a quorate view was installed, every quorate view with a higher epoch has a member that accepted it. So an
          incarnation that an installed quorate view leaves out is in no later one.
 CMAN-9   A node without memory is not counted in any quorum, and gets memory from an installed quorate view only.
+CMAN-29  A link outlasts its session by at most `recover`, and by at most `detect` once this node needs another view.
 """
 
 from typing import Final, final
@@ -43,6 +44,7 @@ from corral.cman.events import (
     Row,
     ServicesStopped,
     Urgent,
+    ViewWaits,
 )
 from corral.cman.member import LocalMember
 from corral.cman.peers import Peers
@@ -100,6 +102,9 @@ class MembershipEngine:
         self._peers: Final = Peers(me, quorum.known_nodes(nodes, state.record), self.second_vote)
         self._local: Final = LocalMember(me, timing, state, self._peers, now, stateful=stateful)
         self._proposer: Final = Proposer(self._local, self._peers, timing, now)
+        # The peers whose link outlasts a session. The view that makes up for the lost messages needs the next session,
+        # so it is put off until the Status of the peer shows that both sides have that.
+        self._outlasting: Final[dict[NodeId, MemberId]] = {}
 
     # --- the engine contract ---------------------------------------------------------------------------------------
 
@@ -146,9 +151,18 @@ class MembershipEngine:
         local.timers(now)
         local.keep_needed()
         self._proposer.advance(now)
+        if self._outlasting and (local.stopped or local.broken or local.leaving or self._proposer.wanted):
+            self._stop_outlasting()
         if local.stopped:
             self._proposer.changes.rest.stopped(now)
         local.report_flags()
+
+    def _stop_outlasting(self) -> None:
+        """The others would pass over a coordinator that waits for a session for longer than `patience`."""
+        for _, peer in sorted(self._outlasting.items()):
+            self._local.session_lost(peer)
+        self._outlasting.clear()
+        self._local.out.emit.append(ViewWaits())
 
     def _active(self, now: Instant, event: Active) -> None:
         local = self._local
@@ -308,7 +322,11 @@ class MembershipEngine:
             return
         del self._peers.sessions[node]
         self._peers.introduced.discard(node)
-        self._local.session_lost(event.peer)
+        self._local.kept_out.reported(node, ())
+        if event.datagrams_pass:
+            self._outlasting[node] = event.peer
+        else:
+            self._local.session_lost(event.peer)
         self._proposer.session_lost(now, node)
 
     def _connectivity(self, now: Instant, rows: dict[NodeId, Row]) -> None:
@@ -359,6 +377,8 @@ class MembershipEngine:
         elif isinstance(message, Nack):
             proposer.refused(now, peer, message)
         elif isinstance(message, Status):
+            if peer.node in self._outlasting:
+                local.session_lost(self._outlasting.pop(peer.node))
             local.status_received(peer, message)
             proposer.late.learn(now, message.outage_ms)
         elif isinstance(message, Reform):

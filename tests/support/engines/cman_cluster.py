@@ -42,6 +42,7 @@ from corral.cman.events import (
     RecordChanged,
     ServicesStopped,
     StopServices,
+    ViewWaits,
 )
 from corral.cman.heartbeat import HeartbeatEngine
 from corral.cman.membership import MembershipEngine
@@ -292,7 +293,7 @@ class Node:
             self.feed_beat(event)
             if event.view.quorate:
                 self.await_guard(event.view)
-        elif isinstance(event, RecordChanged | FlagsChanged | LeaseGivenUp):
+        elif isinstance(event, RecordChanged | FlagsChanged | LeaseGivenUp | ViewWaits):
             self.feed_beat(event)
         elif isinstance(event, Excluded | Outdated):
             if isinstance(event, Excluded):

@@ -38,6 +38,7 @@ from corral.cman.events import (
     StateHangs,
     StopServices,
     Urgent,
+    ViewWaits,
 )
 from corral.cman.membership import MembershipEngine
 from corral.cman.secondvote import Pair
@@ -231,7 +232,7 @@ class Agreement:
             self._event_log.add(log.LinkLost(event.node, event.reason))
 
     def _membership_event(self, event: object) -> None:
-        if isinstance(event, Accepted | FlagsChanged | LeaseGivenUp):
+        if isinstance(event, Accepted | FlagsChanged | LeaseGivenUp | ViewWaits):
             self.links.feed(event)
             return
         if isinstance(event, ExpelFailed):
