@@ -379,8 +379,10 @@ class SessionEngine:
             if self._detours.searching:
                 return tuple(each for each in routes if each.address != self.via)
             return self._better()
-        if self._greeting:  # its link may have failed since it was made
-            return tuple(other for other in routes if other != route) if self.caller else ()
+        if self._greeting:
+            # Its link may have failed since it was made. But a second HELLO for a new session would end the one that
+            # the peer has begun, although only the WELCOME may be late.
+            return tuple(other for other in routes if other != route) if self.caller and self.alive else ()
         return routes if self._hint is None else (*routes, self._hint)
 
     def _routes(self) -> tuple[Route, ...]:

@@ -210,6 +210,8 @@ def test_a_removed_node_is_refused_with_the_reason() -> None:
 @pytest.mark.parametrize("networks", ["a", "ab"])
 def test_a_loss_of_a_tenth_causes_no_new_view(networks: str) -> None:
     async def body(cluster: Linked) -> None:
+        # These are the default timers. With half of them, Linux's TCP now and then needs too long for a handshake.
+        await cluster.change(lambda config: replace(config, detect_ns=2 * SECOND, recover_ns=10 * SECOND))
         for net in networks:
             cluster.lay(Loss(0.1), net, both=False)
         await cluster.work(60 * SECOND)

@@ -105,6 +105,18 @@ def test_a_better_route_that_refuses_or_has_another_process_does_not_end_the_ses
     assert one.changes()[1].refused
 
 
+def test_a_late_welcome_to_a_new_session_causes_no_second_one() -> None:
+    rig = Rig()
+    rig.delay = lambda: DETECT // 2 if two.engine.session_of(one.member) and not two.changes() else MILLISECOND
+    one, two = hosts = [rig.host(node, serial=1, features=wire.FEATURE_LINKS) for node in (1, 2)]
+    for host, peer in (hosts, hosts[::-1]):
+        routes = tuple(Route(f"{host.address}/{link}", f"{peer.address}/{link}") for link in "ab")
+        host.engine.set_contact(rig.now, peer.member, Contact(routes))
+        rig.act(host)
+    rig.run(SECOND)
+    assert [type(change) for change in one.changes() + two.changes()] == [PeerUp, PeerUp]
+
+
 def on_two_links():
     """Returns a rig with two participants that use link a, and have link b too. The first one is the caller."""
     rig = Rig()
