@@ -58,8 +58,9 @@ class GroupChange(NamedTuple):
 
 
 class GroupMessage(msgspec.Struct, frozen=True, gc=False):
-    """A message that a member receives. `position` grows with each message and is the same at every member. `private`:
-    sent to this member alone."""
+    """A message that a member receives. `position` grows with each message, and is the same at members that stay
+    together. After a transitional change, lost members may have the message at another position. `private`: sent to
+    this member alone."""
 
     data: bytes
     sender: GroupMember
