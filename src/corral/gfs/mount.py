@@ -12,6 +12,7 @@ from typing import Final
 
 from corral.api.dlm import Lockspace
 from corral.api.gfs import Notifier
+from corral.base.time import Instant
 from corral.base.world import Disk, World, always
 from corral.gfs.cache.system import read_rindex_entries, ring_of
 from corral.gfs.disk.device import Device, Guard
@@ -88,9 +89,9 @@ async def begin(filesystem: GfsFilesystem, ownership: Ownership | None = None) -
         filesystem.volume.grants.owned_until = ownership.valid_until
         ownership.ended = filesystem.withdraw
     try:
-        await _begin(filesystem)
+        scanned_at = await _begin(filesystem)
         if ownership is not None and not filesystem.volume.options.read_only:
-            _name_writer(filesystem.volume, ownership)
+            _name_writer(filesystem.volume, ownership, scanned_at)
     except BaseException as error:
         filesystem.volume.locks.stop()
         if isinstance(error, BlockDamaged):
@@ -98,7 +99,7 @@ async def begin(filesystem: GfsFilesystem, ownership: Ownership | None = None) -
         raise
 
 
-def _name_writer(volume: Volume, ownership: Ownership) -> None:
+def _name_writer(volume: Volume, ownership: Ownership, scanned_at: Instant) -> None:
     """Puts the name of this mount into every further header of its journal, so a header without that name is another
     writer's."""
     journal, first = volume.journal, volume.journal.sequence
@@ -108,10 +109,11 @@ def _name_writer(volume: Volume, ownership: Ownership) -> None:
         headers = await read_headers(volume.device, journal.ring, journal.slot, journal.uuid)
         return any(header.sequence >= first and header.writer != ownership.me for header in headers)
 
-    ownership.is_replayed = is_replayed
+    ownership.watch_journal(is_replayed, scanned_at)
 
 
-async def _begin(filesystem: GfsFilesystem) -> None:
+async def _begin(filesystem: GfsFilesystem) -> Instant:
+    """Returns the time at which the scan of this slot's journal began."""
     volume = filesystem.volume
     device, superblock, slot = volume.device, volume.superblock, volume.slot
     # The journal's glock shows the other nodes that its owner lives, so it is held until the unmount.
@@ -119,6 +121,7 @@ async def _begin(filesystem: GfsFilesystem) -> None:
     await volume.locks.hold(glock, EX, NOEXP)
     # Replay this journal before anything else is read: it may contain the master directory.
     await volume.read_system()
+    scanned_at = volume.world.now()
     try:
         journal = await _replay_own(filesystem)
     except JournalDamaged as error:
@@ -130,6 +133,7 @@ async def _begin(filesystem: GfsFilesystem) -> None:
     volume.rgrps.take_rindex(await read_rindex_entries(device, superblock, volume.system))
     root = volume.inodes.inode(superblock.root, 0)
     root.view.entry_sent(0)  # the kernel never forgets it
+    return scanned_at
 
 
 async def _replay_own(filesystem: GfsFilesystem) -> Journal:

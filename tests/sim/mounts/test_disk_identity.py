@@ -11,7 +11,8 @@ from corral.api.gfs import ROOT
 from corral.base.errors import ClusterError
 from corral.base.time import MILLISECOND, SECOND
 from corral.gfs.disk.format import BLOCK, CANDIDATE_AT, OWNER_AT, SUPERBLOCK_AT
-from corral.gfs.disk.owner import LOOK_INTERVAL, Ownership, Writer, write_record
+from corral.gfs.disk.owner import LOOK_INTERVAL, PAUSE, Ownership, Writer, write_record
+from corral.gfs.mount import attach, begin, mount
 from corral.gfs.tools import inuse, tune
 from corral.gfs.tools.claim import WATCH, Claim
 from corral.gfs.tools.fsck import check as fsck
@@ -24,6 +25,7 @@ from tests.support.forms import sized
 from tests.support.mounts.by_hand import MountsByHand, run
 from tests.support.mounts.files import CALLER, DEVICE, SIZE
 from tests.support.plants.beside import caught_by
+from tests.support.plants.source import rewrite
 
 COPY = "copy"
 ZEROS = bytes(1 << 16)
@@ -296,6 +298,28 @@ def test_a_paused_mount_ends_when_an_earlier_version_has_repaired_its_disk() -> 
     run(body)
 
 
+@pytest.mark.slow
+def test_a_mount_that_is_paused_before_its_first_write_ends_when_its_journal_was_used() -> None:
+    """The first scan of its journal counts only for a short time."""
+
+    async def body(cluster: MountsByHand) -> None:
+        async def begin_and_write(world: Any, disk: Any) -> None:
+            filesystem = await attach(world, disk, None, slot=0)
+            ownership = Ownership(world, disk, filesystem.volume.superblock.uuid, RESCUE)
+            await ownership.open(beside=False)
+            await begin(filesystem, ownership)
+            earlier = await mount(world, disk, None, slot=0)  # It does not look at the record.
+            await earlier.volume.journal.open()
+            await world.sleep_until(world.now() + PAUSE)
+            await ownership.write_proof(1)
+
+        outsider = Outsider(cluster)
+        await outsider.do(begin_and_write)
+        assert "has replayed the journal of this mount" in outsider.refusal, "GFS-24"
+
+    run(body)
+
+
 def test_a_mount_whose_device_leads_to_another_disk_ends_and_names_that_cause() -> None:
     async def body(cluster: MountsByHand) -> None:
         await cluster.mount(1)
@@ -479,3 +503,8 @@ def test_plant_a_closed_record_is_taken(patch: pytest.MonkeyPatch) -> None:
 def test_plant_a_lease_is_enough_to_write(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Ownership, "guard", lambda self: self._lease and self._lease())
     patch.setattr(Ownership, "lose", lambda *_: None)
+
+
+@caught_by("GFS-24", test_a_mount_that_is_paused_before_its_first_write_ends_when_its_journal_was_used)
+def test_plant_the_first_scan_counts_for_ever(patch: pytest.MonkeyPatch) -> None:
+    rewrite(patch, Ownership, "watch_journal", "scanned_at + PAUSE", "scanned_at + 100 * PAUSE")

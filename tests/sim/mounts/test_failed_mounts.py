@@ -192,15 +192,14 @@ def test_a_failed_journal_that_no_mount_can_replay_keeps_the_gate_shut_and_is_re
         held = cluster.wipe(2)
         await cluster.sleep(4 * RECOVER)
         assert sorted(cluster.mounted) == [1, 2]  # neither evicted nor withdrawn
-        for number in (1, 2):
-            assert "corral gfs fsck" in cluster.waits(number)
-            assert 2 in cluster.mounted[number].recovery.failed
-            assert cluster.mounted[number].recovery.damage.startswith("journal 2")
-            node = cluster.oracle.nodes[number]
-            causes = [cause_of_participant(node.parts, local) for local in node.parts.supervisor.locals.values()]
-            assert any("copy the LUN" in remedy_of(cause) for cause in causes)
-            assert cluster.mounted[number].volume.locks.table.gate_closed
-            assert "waits to recover gfs:home" in cluster.told(number)
+        assert "corral gfs fsck" in cluster.waits(1)
+        assert 2 in cluster.mounted[1].recovery.failed
+        assert cluster.mounted[1].recovery.damage.startswith("journal 2")
+        node = cluster.oracle.nodes[1]
+        causes = [cause_of_participant(node.parts, local) for local in node.parts.supervisor.locals.values()]
+        assert any("copy the LUN" in remedy_of(cause) for cause in causes)
+        assert "waits to recover gfs:home" in cluster.told(1)
+        assert cluster.mounted[2].volume.locks.table.gate_closed
         await cluster.mount(3)  # waits for the slot, in vain
         assert "a failed member is not recovered yet" in cluster.ended[3]
         assert cluster.mounted[1].volume.locks.table.gate_closed

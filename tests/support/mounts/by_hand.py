@@ -30,6 +30,7 @@ from tests.simulator.disk import SimDevice as SharedDisk
 from tests.simulator.process import Process
 from tests.simulator.simulation import Simulation
 from tests.support.gfs.passed import check_passed_blocks
+from tests.support.gfs.replays import check_replays
 from tests.support.mounts.files import CALLER, DEVICE, SIZE
 from tests.support.nodes.nodes import PATHS, Cluster
 
@@ -106,6 +107,7 @@ class MountsByHand(Cluster):
             lockproto = self.lockprotos.get(number, DEFAULT)
             member = NativeMount(world, participant, disk, options, lockproto=lockproto, datastore=check)
             check_passed_blocks(member, self.sim.disks[self.devices.get(number, DEVICE)])
+            check_replays(member, self.sim.disks[self.devices.get(number, DEVICE)])
             if number in self.earlier:
                 without_admission(member)
             self.members[number] = member

@@ -43,6 +43,7 @@ from tests.simulator.faults import Pause, Scope, Timed, draw_outages, draw_plan,
 from tests.simulator.simulation import Simulation
 from tests.support.gfs.discards import check_discards, discards_in
 from tests.support.gfs.passed import check_passed_blocks
+from tests.support.gfs.replays import check_replays
 from tests.support.models.registers import Operation, complaint
 from tests.support.nodes.nodes import DETECT, DISK_TIMEOUT, PATHS, RECOVER, Cluster, Violation, survivable
 
@@ -135,6 +136,7 @@ class FileCluster(Cluster):
         member = NativeMount(world, participant, disk, options, lockproto=self.lockproto)
         check_discards(disk, lambda: member.filesystem.volume)
         check_passed_blocks(member, self.sim.disks[DEVICE])
+        check_replays(member, self.sim.disks[DEVICE])
         return member
 
     async def use(self, world: World, participant: Participant, member: NativeMount, number: NodeId) -> str:

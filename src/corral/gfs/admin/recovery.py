@@ -2,13 +2,17 @@
 (docs/internals/design/recovery.md).
 
 For each slot: hold the journal's glock in EX, scan the journal, replay it and write a clean header. A living owner
-holds that glock, so it is granted only when the owner is gone. After the gate has opened, this node adds the slot's
-statfs changes to the totals, in one transaction of its own journal, and frees the unlinked files that failed nodes had
-open.
+holds that glock, so it is granted only when the owner is gone. One member of a round does this, also if it is
+read-only. The others rely on it, because a round finishes only when every member has ended its start.
 
-  GFS-13  Until the gate is open, nothing but journals is locked. The changes that a failed node made under its locks
-          are on the disk only after every journal has been replayed. A node that read earlier would work with the old
-          state.
+After the gate has opened, the mounts that may write add the slot's statfs changes to the totals, whichever comes first.
+One of them frees the unlinked files that failed nodes had open.
+
+  GFS-13   Until the gate is open, nothing but journals is locked. The changes that a failed node made under its locks
+           are on the disk only after every journal has been replayed. A node that read earlier would work with the old
+           state.
+  GFS-178  When a round finishes, every journal without an owner is clean, and no write of a replay is under way.
+  GFS-179  One survivor reads the journal of a failed mount, and a mount that may write tidies up after it.
 
 Every step may be repeated, so if the node that recovers a journal fails, another does so in the next round. If it
 learns only that a newer round has begun, it goes on, and the newer round waits for it: its writes under way could
@@ -16,9 +20,11 @@ otherwise overwrite what other nodes write later.
 """
 
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from typing import Any, Final, final
 
 from corral.base.errors import ClusterError
+from corral.base.ids import MemberId
 from corral.base.view import Round, Slotted
 from corral.gfs.admin.jadd import Journals
 from corral.gfs.disk import format as fmt
@@ -35,6 +41,13 @@ def _survivors(round: Round) -> list[Slotted]:
     return [entry for entry in round.members if entry.member not in newcomers]
 
 
+def _ahead_of(round: Round, slot: int) -> set[MemberId]:
+    """Returns the members that do the work of a round rather than the one in `slot`: survivors before newcomers, and
+    then the lower slot. Every member gets the same order, and the first one replays in every released version too."""
+    order = sorted(round.members, key=lambda entry: (entry.member in round.joined, entry.slot))
+    return {entry.member for entry in order[: [entry.slot for entry in order].index(slot)]}
+
+
 @final
 class JournalRecovery:
     """The part of `start` and `finish` of a filesystem that concerns journals."""
@@ -48,11 +61,15 @@ class JournalRecovery:
         self.replayed: list[int] = []  # slots, for the statistics
         self.found_open: dict[int, int] = {}  # By slot, this is the sequence of the last head that was replayed here.
         self.scan_wanted = False  # a failed node, or an earlier mount, may have left unlinked inodes
-        self.unmerged: set[int] = set()  # slots recovered here whose statfs changes are not in the totals yet
+        self.unmerged: set[int] = set()  # recovered slots whose statfs changes may not be in the totals yet
         self.failed: dict[int, str] = {}  # slots whose replay failed: the gate stays closed
         self.damage = ""  # the reason why no node can replay a journal, until a round has replayed all
         self.replaying: int | None = None  # the slot whose journal is being replayed, or waited for
         self.permit: Callable[[], Awaitable[None]] | None = None  # as for `replay_slot`
+        # Returns the mounts that may write, or raises ClusterError. None: all may.
+        self.writers: Callable[[], Awaitable[set[MemberId]]] | None = None
+        self._untidy: Round | None = None  # a round after which this mount tidies up, if it is the first writer
+        self._stopped = False
         self._under_way: dict[int, list[Any]] = {}  # slot -> futures of the rounds that wait for its replay
 
     async def start(self, round: Round | None) -> None:
@@ -85,6 +102,7 @@ class JournalRecovery:
                 raise
             finally:
                 self.replaying = None
+        self._note_work(round)
         self.started, self.damage = identity, ""
 
     async def _count_journals(self) -> None:
@@ -95,25 +113,35 @@ class JournalRecovery:
     async def _learn_slots(self, round: Round) -> None:
         """Reads the names of the system files if a member has a slot that is new to this mount. That member takes its
         files only after this round, so this mount knows them in time (GFS-177)."""
-        if any(b"journal%d" % entry.slot not in self.volume.system for entry in round.members):
+        if any(b"journal%d" % entry.slot not in self.volume.system for entry in (*round.members, *round.failed)):
             await self.volume.learn_slots()
 
     def _slots(self, round: Round | None) -> list[int]:
-        """The journals for this node to replay. A survivor replays the journals of the failed members. If there is no
-        survivor, the members replay all. Journals with a living owner are left to it."""
+        """The journals for this node to replay. The first member replays those of the failed members, or all if there
+        is no survivor. A mount that joins survivors in their recovery reads these journals too, so that it is refused
+        if one is damaged, and does not wait for the repair. Journals with a living owner are left to it."""
         own = self.volume.slot
-        every = range(self.volume.superblock.journals)
+        if round is None:
+            return [slot for slot in range(self.volume.superblock.journals) if slot != own]
+        is_first = not _ahead_of(round, own)
+        if not _survivors(round):
+            return self._free_slots(round) if is_first else []
+        return sorted(entry.slot for entry in round.failed) if is_first or self._is_newcomer(round) else []
+
+    def _free_slots(self, round: Round) -> list[int]:
+        return sorted(set(range(self.volume.superblock.journals)) - {entry.slot for entry in round.members})
+
+    def _is_newcomer(self, round: Round) -> bool:
+        return all(entry.slot != self.volume.slot for entry in _survivors(round))
+
+    def _note_work(self, round: Round | None) -> None:
+        """A scan is due also if all journals were clean, because a failed node may only have had a file open. Every
+        mount tries to merge the changes of a failed slot, because that is cheap, and the first one may be ending."""
         if round is None:
             self.scan_wanted = True
-            return [slot for slot in every if slot != own]
-        alive = {entry.slot for entry in round.members}
-        survivors = _survivors(round)
-        if not survivors:
-            self.scan_wanted = True
-            return [slot for slot in every if slot not in alive]
-        if round.failed and own == min(entry.slot for entry in survivors):
-            self.scan_wanted = True  # also if all journals are clean: a failed node may only have had a file open
-        return [slot for slot in sorted({entry.slot for entry in round.failed}) if slot not in alive]
+        elif round.failed or self._is_newcomer(round):
+            self.unmerged.update(entry.slot for entry in round.failed)
+            self._untidy = round
 
     def finish(self, round: Round | None) -> bool:
         """Returns whether the gate may open: not for a round other than the one last started, and not if a journal
@@ -121,12 +149,23 @@ class JournalRecovery:
         identity = round.id if round is not None else 0
         return identity == self.started and not self.failed
 
+    async def stop(self) -> None:
+        """Waits for the replays under way, and lets no other begin. A mount calls this before it leaves, because
+        the next one then replays the same journal and opens the gate (GFS-178)."""
+        self._stopped = True
+        for slot in sorted(self._under_way):
+            if slot in self._under_way:
+                self._under_way[slot].append(ended := self.volume.world.future())
+                await ended
+
     async def _recover(self, slot: int) -> None:
         volume = self.volume
         waiters = self._under_way.get(slot)
         if waiters is None:
             glock = volume.locks.table.get(JOURNAL, slot)
             await volume.locks.hold(glock, EX, NOEXP)
+            if self._stopped:
+                await volume.world.future()  # The departure of this mount ends the round.
             waiters = self._under_way[slot] = []
             volume.world.spawn(self._carry_out(slot, glock), f"gfs: replay journal {slot}")
         waiter = volume.world.future()
@@ -187,16 +226,31 @@ class JournalRecovery:
 
     @property
     def leaves_work(self) -> bool:
-        return self.scan_wanted or bool(self.unmerged)
+        return self.scan_wanted or bool(self.unmerged) or self._untidy is not None
 
     def give_up_work(self) -> None:
         self.scan_wanted = False
         self.unmerged.clear()
+        self._untidy = None
+
+    async def _is_first_writer(self, round: Round) -> bool:
+        ahead = _ahead_of(round, self.volume.slot)
+        if ahead and self.writers is not None:
+            with suppress(ClusterError):  # The lockspace is lost, and this mount with it.
+                return not ahead & await self.writers()
+        return not ahead
 
     async def tidy_up(self) -> None:
         """Runs the steps that need ordinary locks (GFS-13). If this node fails before it has completed one of them, the
         next recovery repeats it. A freeze defers the steps that have not begun."""
-        changes = self.volume.changes
+        changes, round = self.volume.changes, self._untidy
+        if round is not None:
+            is_first = await self._is_first_writer(round)
+            if round is self._untidy:  # Otherwise there is a newer round, or the mount is ending.
+                self._untidy = None
+                self.scan_wanted |= is_first
+                if is_first and self._is_newcomer(round):  # Read-only mounts may have replayed any journal.
+                    self.unmerged.update(self._free_slots(round))
         while self.unmerged and changes.enter_nowait():
             slot = min(self.unmerged)
             self.unmerged.discard(slot)

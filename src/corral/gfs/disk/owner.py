@@ -144,14 +144,14 @@ class Ownership:
         self.device: Final = Device(world, disk, lease)
         self.lost = ""  # the reason why this mount may never write again
         self.ended: Callable[[str], None] | None = None  # is called once, with that reason
-        self.is_replayed: Callable[[], Awaitable[bool]] | None = None  # whether another writer was in its journal
         self._world: Final = world
         self._proofs: Final = Device(world, disk, self.guard)
         self._lease: Final = lease
+        self._is_replayed: Callable[[], Awaitable[bool]] | None = None
         self._found = NO_RECORD  # the record when this mount began
         self._opened = False
         self._valid_until: Instant = 0
-        self._paused_at: Instant = 0  # the end of PAUSE after the last write
+        self._paused_at: Instant = 0  # the end of PAUSE after the last write, or the scan of the journal
 
     def is_foreign(self, writer: Writer) -> bool:
         return writer.cluster != self.me.cluster
@@ -193,6 +193,12 @@ class Ownership:
         if not self.lost and record.is_open and not self.is_foreign(record.writer):
             await write_record(self._proofs, self.uuid, self.me, is_open=False)
 
+    def watch_journal(self, is_replayed: Callable[[], Awaitable[bool]], scanned_at: Instant) -> None:
+        """`is_replayed()` returns whether another writer has been in this mount's journal since the scan that began at
+        `scanned_at`. It reads the whole journal, so it is called only after a pause."""
+        self._is_replayed = is_replayed
+        self._paused_at = max(self._paused_at, scanned_at + PAUSE)
+
     def guard(self) -> Awaitable[None] | None:
         """Checks a write of the mount's `Device`. Returns something to await if the lease or the record must be
         confirmed first. Raises EIO if the disk is lost."""
@@ -218,7 +224,7 @@ class Ownership:
     async def _resume(self) -> None:
         """Confirms the right to write. Versions without DISK_OWNER replay a journal without a look at the record, so
         after a pause the journal is read too."""
-        if self._world.now() >= self._paused_at and self.is_replayed is not None and await self.is_replayed():
+        if self._world.now() >= self._paused_at and self._is_replayed is not None and await self._is_replayed():
             self.lose("another cluster or a repair has replayed the journal of this mount while it was paused")
         await self.verify()
         self._paused_at = self._world.now() + PAUSE

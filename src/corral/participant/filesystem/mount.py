@@ -1,8 +1,8 @@
 """A mount as a participant: the filesystem over a lockspace engine in this process (docs/internals/design/recovery.md).
 
 Two service groups are named after the filesystem: `dlm:NAME` for its locks, and `gfs:NAME` for its recovery. The
-member's slot in the second group is the number of its journal. When a round starts, the journals of failed slots are
-replayed. Until the round finishes, the gate of the glock layer is closed.
+member's slot in the second group is the number of its journal. When a round starts, one member replays the journals of
+failed slots. Until the round finishes, the gate of the glock layer is closed.
 
 Between the two joins the mount is admitted (diskproof.py): it proves that it sees the disk of the other mounts, and
 that no other cluster uses that disk. Then it opens the lock manager that it has chosen for files (lockchoice.py).
@@ -57,7 +57,7 @@ from corral.ipc.control import DiskState
 from corral.participant.backend import NativeBackend
 from corral.participant.filesystem.answers import MountAnswers
 from corral.participant.filesystem.datastorecheck import DatastoreCheck
-from corral.participant.filesystem.diskproof import DiskProof
+from corral.participant.filesystem.diskproof import WRITERS, DiskProof
 from corral.participant.filesystem.filespace import FileSpace
 from corral.participant.filesystem.freezer import Freezer
 from corral.participant.filesystem.identitylock import compare_identity
@@ -367,6 +367,8 @@ class NativeMount:
         leaving.cancel()
 
     async def _leave(self, group: str) -> None:
+        if self._attached is not None:
+            await self._attached.recovery.stop()
         self.peers.close()
         with suppress(ClusterError):
             await self._participant.leave(group)
@@ -441,6 +443,7 @@ class NativeMount:
             self._attached.file_locks.no_records = no_record_locks(self._choice.name, self._choice.gives)
             self._attached.file_locks.tell = self._choice.tell_once
             self._attached.volume.graces.awaits_kernel = self._succeeds
+            self._attached.recovery.writers = partial(self._locks.holders, WRITERS, PR)
             await begin(self._attached, self._ownership)
         except (*UNMOUNTABLE, ClusterError) as error:
             return sentence(error)
