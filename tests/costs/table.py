@@ -1,4 +1,4 @@
-"""The committed table of costs, which is the only table of bench/costs.md."""
+"""The committed tables of bench/costs.md: first that of operations, then that of hosts."""
 
 import re
 from pathlib import Path
@@ -7,13 +7,15 @@ from tests.costs.rig import Costs
 from tests.costs.rows import TIMES
 
 PAGE = Path(__file__).parents[2] / "bench/costs.md"
+TABLE = re.compile(r"(?m)(?:^\|.*\n)+")
 COLUMNS = ("FUSE requests", "messages", "disk reads", "disk writes", "flushes", "Python calls")
 RISE_MAX = 0.05
 FALL_MAX = 0.2  # A gain that the table does not have could be lost again unnoticed.
 
 
 def committed() -> dict[str, Costs]:
-    rows = (line.strip("| ").split(" | ") for line in PAGE.read_text().splitlines() if line.startswith("| "))
+    lines = TABLE.findall(PAGE.read_text())[0].splitlines()
+    rows = (line.strip("| ").split(" | ") for line in lines if line.startswith("| "))
     return {title: Costs(*(int(cell.replace(",", "")) for cell in cells)) for title, *cells in list(rows)[1:]}
 
 
@@ -24,7 +26,16 @@ def text_of(table: dict[str, Costs]) -> str:
 
 
 def write(table: dict[str, Costs]) -> None:
-    PAGE.write_text(re.sub(r"(?m)(^\|.*\n)+", lambda _: text_of(table), PAGE.read_text()))
+    PAGE.write_text(TABLE.sub(lambda _: text_of(table), PAGE.read_text(), count=1))
+
+
+def write_growth(row: str) -> None:
+    """Puts a row into the table of hosts, in place of the one with the same hosts and datastores."""
+    page = PAGE.read_text()
+    old = TABLE.findall(page)[1]
+    heading, rule, *lines = old.splitlines()
+    rows = {(int(line.split("|")[2]), int(line.split("|")[1])): line for line in (*lines, row)}
+    PAGE.write_text(page.replace(old, "\n".join((heading, rule, *(rows[size] for size in sorted(rows)), ""))))
 
 
 def changes(before: Costs, now: Costs) -> list[str]:

@@ -3,7 +3,7 @@
 import pytest
 
 from corral.gfs.ops.names import Names
-from tests.costs import table
+from tests.costs import hosts, table
 from tests.costs.rig import Costs, count
 from tests.costs.rows import ROWS
 
@@ -15,6 +15,16 @@ pytestmark = pytest.mark.interpreted  # Calls of compiled functions cannot be co
 def test_an_operation_costs_what_the_table_has(title):
     changes = table.changes(table.committed()[title], count(ROWS[title]))
     assert not changes, f"{'; '.join(changes)}. If that is meant, run `make costs`, and give the reason in the commit"
+
+
+@pytest.mark.slow
+def test_a_failure_and_a_join_read_no_more_with_more_hosts():
+    """GFS-179: they read one journal of 4 MiB. A start and a rest may cost the same for each host."""
+    few, many = (hosts.measure(count, 1, journal_blocks=1024) for count in (3, 6))
+    assert many.failure.mib_read < 1.1 * few.failure.mib_read < 6
+    assert many.join.mib_read < 1.1 * few.join.mib_read < 6
+    assert many.start.mib_read / 6 < 1.2 * few.start.mib_read / 3
+    assert many.rest.mib_read / 6 < 1.2 * few.rest.mib_read / 3
 
 
 def test_the_table_has_no_other_rows():
