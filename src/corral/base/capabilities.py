@@ -59,6 +59,7 @@ class Capability(Enum):
     NIGHTLY_TRIM = "0.4.0", "the nightly trim", "its ioctl, and `MountCondition.trim` is not None"
     DIFFERENCES = "0.4.0", "`corral gfs diff`", "its ioctl"
     OUTLAST = "0.5.0", "heartbeats go on while TCP connects again", "the feature bit FEATURE_OUTLAST"
+    BAD_LINKS = "0.5.0", "warnings for a link that loses packets or drops large ones", "the feature bit FEATURE_PROBES"
 
     def __init__(self, since: str, brings: str, sign: str) -> None:
         self.since = since

@@ -8,6 +8,7 @@ from msgspec.structs import asdict
 
 from corral.asking import answer_to, connected
 from corral.base.ids import NodeId
+from corral.base.packets import UNKNOWN
 from corral.base.words import yes
 from corral.cli.output import json_option, print_json, print_lines, print_table
 from corral.cli.target import asks_member
@@ -59,7 +60,8 @@ def list_links(socket: str, as_json: bool) -> None:
         return
     names = {node.id: node.name or str(node.id) for node in own.nodes}
     rows = [(names.get(node, node), names.get(peer, peer), *_link_cells(link)) for node, peer, link in found]
-    print_table("", ("from", "to", "link", "address", "priority", "state", "used", "round trip", "loss"), rows)
+    heads = ("from", "to", "link", "address", "priority", "state", "used", "round trip", "loss", "small", "large")
+    print_table("", heads, rows)
     print_lines(*dict.fromkeys(f"{names.get(node, node)}: {link.error}" for node, _, link in found if link.error))
     print_lines(*(f"{names.get(node, node)}: {why}" for node, why in missing.items()))
 
@@ -73,4 +75,5 @@ async def ask_with_membership(socket: str, question: Question[T]) -> tuple[Membe
 def _link_cells(link: NetworkLink) -> tuple[object, ...]:
     round_trip = "-" if link.round_trip is None else f"{link.round_trip * 1000:.2f} ms"
     loss = "-" if link.loss is None else f"{link.loss * 100:.0f} %"
-    return link.link, link.address, link.priority, link.state, yes(link.used), round_trip, loss
+    packets = link.small_packets or UNKNOWN, link.large_packets or UNKNOWN
+    return link.link, link.address, link.priority, link.state, yes(link.used), round_trip, loss, *packets

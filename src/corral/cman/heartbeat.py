@@ -49,6 +49,7 @@ from corral.cman.events import (
     ViewWaits,
 )
 from corral.cman.leaseguard import LeaseGuard
+from corral.cman.loss import HeartbeatGaps
 from corral.cman.quorum import known_nodes, shortest_lease_ns
 from corral.cman.timing import Timing
 from corral.cman.wire import EPOCH_MAX, FORGOTTEN, HANGING, QUIET, WILLING, Heartbeat
@@ -105,6 +106,7 @@ class HeartbeatEngine:
         self.flags = flags & ~QUIET
         self.lease_until: Instant = 0
         self.dropped = 0  # invalid messages
+        self.gaps: Final = HeartbeatGaps()
         self._hanging = 0  # HANGING while the state disk does not answer
         self._lapsed = True
         self._given_up = False
@@ -146,6 +148,7 @@ class HeartbeatEngine:
         late = now - self.deadline
         if late > self.timing.late_ns:
             self._was_stalled(late)
+            self.gaps.stalled(now, self.timing.heartbeat_ns)
         if isinstance(event, Received):
             self._received(now, event.peer, event.message)
             self._check(now)
@@ -214,6 +217,7 @@ class HeartbeatEngine:
         if peer.node not in self.nodes or peer.node == self.me.node or peer.serial != 0:
             self.dropped += 1
             return
+        self.gaps.session_begun(peer.node)
         link = self._links.get(peer.node)
         if link is not None:
             if peer.incarnation == link.incarnation:
@@ -274,6 +278,7 @@ class HeartbeatEngine:
         if link is None or not _has_heartbeats(link) or link.peer != peer or not self._plausible(beat):
             self.dropped += 1
             return
+        self.gaps.arrived(now, peer.node, beat.counter)
         if beat.counter <= link.counter:
             return  # late or repeated: it contains nothing new
         link.counter = beat.counter

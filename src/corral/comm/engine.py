@@ -313,9 +313,10 @@ class CommEngine:
         return routes, session.sealer.seal(payload, seal.COPIED if len(routes) > 1 else seal.SINGLE)
 
     def seal_probe(self, peer: MemberId, kind: int, payload: bytes) -> bytes | None:
-        """A PING or PONG, or None without a session in which the peer understands it."""
+        """A PING, PONG, PROBE or PROBED, or None without a session in which the peer understands it."""
         session = self.session_of(peer)
-        if session is None or session.sealer is None or not session.features & wire.FEATURE_LINKS:
+        feature = wire.FEATURE_LINKS if kind in (seal.PING, seal.PONG) else wire.FEATURE_PROBES
+        if session is None or session.sealer is None or not session.features & feature:
             return None
         return session.sealer.seal(payload, kind)
 

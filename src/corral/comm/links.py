@@ -17,6 +17,7 @@ They bridge the time in which the nodes have different configurations, and are u
 from typing import Final, NamedTuple, final
 
 from corral.base.ids import NodeId
+from corral.base.packets import GAP_MAX, Packets
 from corral.base.time import FOREVER, MILLISECOND, Instant, Nanoseconds
 from corral.comm.contact import Route
 
@@ -86,10 +87,33 @@ LinkAction = Ping | Reordered | LinkChanged | LinkChosen
 
 
 @final
+class _Count:
+    """The pings of a link for `take_packets`. `gap` has the newest ones without an answer, which may be an outage."""
+
+    __slots__ = ("arrived", "gap", "lost")
+
+    def __init__(self) -> None:
+        self.arrived = self.lost = self.gap = 0
+
+    def add(self, is_answered: bool) -> None:
+        if is_answered:
+            self.arrived += 1
+            self.lost += self.gap if self.gap <= GAP_MAX else 0
+        self.gap = 0 if is_answered else self.gap + 1
+
+    def take(self) -> Packets:
+        found = Packets(self.arrived, self.lost)
+        self.arrived = self.lost = 0
+        return found
+
+
+@final
 class _Link:
     """Times are counted in pings. Bit n of `answers` stands for the nth ping before the newest one."""
 
-    __slots__ = ("answered", "answers", "failures", "first", "id", "plan", "round_trip_ns", "state", "trusted", "until")
+    __slots__ = (
+        "answered", "answers", "count", "failures", "first", "id", "plan", "round_trip_ns", "state", "trusted", "until",
+    )  # fmt: skip
 
     def __init__(self, link_id: int, plan: LinkPlan, first: int) -> None:
         self.id: Final = link_id
@@ -98,6 +122,7 @@ class _Link:
         self.first = first  # The loss is counted from this ping.
         self.answered = 0  # the newest answered ping
         self.answers = 0
+        self.count: Final = _Count()
         self.state = UNKNOWN
         self.failures = 0
         self.trusted = 0  # It may be good from this ping.
@@ -189,7 +214,7 @@ class LinkMonitor:
             return
         for link in peer.links:
             link.state, link.first = UNKNOWN, peer.number + 1
-            link.answered = link.answers = link.round_trip_ns = 0
+            link.answered = link.answers = link.round_trip_ns = link.count.gap = 0
         peer.next_at = now if answers else FOREVER
         self._changed(now, node, peer)
 
@@ -225,6 +250,7 @@ class LinkMonitor:
                 peer.links = links
                 if due:
                     self._judge(node, peer)
+                    self._count(peer)
                     self._ping(now, node, peer)
                 self._choose(node, peer)
             self.deadline = min(self.deadline, peer.next_at, *(link.until for link in links))
@@ -267,6 +293,20 @@ class LinkMonitor:
                 link.trusted = peer.number + (WINDOW << (link.failures - 1) if link.failures else FIRST_TRIAL)
                 self._report(node, link)
         peer.settled = max(link.answered for link in peer.links)
+
+    def _overdue(self, peer: _Peer) -> int:
+        """Returns the number of later pings after which no answer to a ping is expected any more."""
+        return max(MISSES, self._detect_ns // self._interval_ns(peer))
+
+    def _count(self, peer: _Peer) -> None:
+        """Counts the ping that is overdue now. Beside another working link, it counts only if such a link has answered
+        it, because the socket of a stalled peer drops the pings of all links."""
+        age = min(self._overdue(peer), WINDOW - 1)
+        for link in peer.links:
+            if link.answered and peer.number - age >= link.first:
+                others = [each.answers >> age & 1 for each in peer.links if each is not link and each.state == UP]
+                if not others or any(others):
+                    link.count.add(link.answers >> age & 1 == 1)
 
     def _fail(self, peer: _Peer, link: _Link) -> None:
         if link.state == UP:
@@ -332,11 +372,15 @@ class LinkMonitor:
         links = self._peers[node].links if node in self._peers else []
         return any(link.plan.route in routes and link.answered > after for link in links)
 
+    def take_packets(self, node: NodeId) -> dict[Route, Packets]:
+        """Returns the answered and the lost pings on each link since the last call. An outage is no loss."""
+        return {link.plan.route: link.count.take() for link in self._peers[node].links}
+
     def figures(self, node: NodeId) -> list[LinkFigures]:
         """The configured links to that node, by number. A link that has not answered for `detect` is shown as down,
         also if no other link has."""
         peer = self._peers[node]
-        overdue = max(MISSES, self._detect_ns // self._interval_ns(peer))
+        overdue = self._overdue(peer)
         found = []
         for link in sorted((link for link in peer.links if link.configured), key=lambda link: link.plan.number):
             lost, sent = link.lost(peer.number, max(link.answered, peer.number - 2))

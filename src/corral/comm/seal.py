@@ -22,7 +22,9 @@ VERSION: Final = 1
 HEADER: Final = struct.Struct("<HBBIIIQ")
 assert HEADER.size == 24
 TAG: Final = 16
-PAYLOAD_MAX: Final = 1400 - HEADER.size - TAG  # one unfragmented packet on any link
+OVERHEAD: Final = HEADER.size + TAG
+PAYLOAD_MAX: Final = 1400 - OVERHEAD  # one unfragmented packet on any link
+PROBE_MAX: Final = 9216  # A whole PROBE may have this size, which covers jumbo frames.
 WINDOW: Final = 64
 _MASK: Final = (1 << WINDOW) - 1
 
@@ -31,6 +33,8 @@ SINGLE: Final = 0
 COPIED: Final = 1  # the same datagram travels on several links, so a repetition is no mistake
 PING: Final = 2  # measures one link
 PONG: Final = 3  # returns the payload of a PING to the address from which that came
+PROBE: Final = 4  # tests whether a link carries large packets (probes.py); only for a peer with FEATURE_PROBES
+PROBED: Final = 5  # answers a PROBE
 
 # Results of `Opener.open`. Every result but FRESH is counted under its name in FINDINGS, and the datagram is dropped.
 FRESH: Final = 0
@@ -48,13 +52,17 @@ class Datagram(NamedTuple):
     kind: int = SINGLE
 
 
+def _size_max(kind: int) -> int:
+    return PROBE_MAX if kind == PROBE else OVERHEAD + PAYLOAD_MAX
+
+
 def parse(datagram: bytes) -> Datagram:
     """The header. It is not authenticated yet, so use it only to find the session. Raises PeerError."""
     if len(datagram) < HEADER.size + TAG:
         raise PeerError(f"datagram of {len(datagram)} bytes is shorter than header and tag")
-    if len(datagram) > HEADER.size + PAYLOAD_MAX + TAG:
-        raise PeerError(f"datagram of {len(datagram)} bytes is too long")
     magic, version, kind, node, serial, key_id, counter = HEADER.unpack_from(datagram)
+    if len(datagram) > _size_max(kind):
+        raise PeerError(f"datagram of {len(datagram)} bytes is too long")
     if magic != MAGIC:
         raise PeerError(f"datagram begins with {magic:#06x}, not with {MAGIC:#06x}")
     if version != VERSION:
@@ -82,7 +90,7 @@ class Sealer:
         self._counter = 0
 
     def seal(self, payload: bytes, kind: int = SINGLE) -> bytes:
-        assert len(payload) <= PAYLOAD_MAX, "heartbeats are bounded by design"
+        assert OVERHEAD + len(payload) <= _size_max(kind), "heartbeats are bounded by design"
         self._counter += 1
         head = HEADER.pack(MAGIC, VERSION, kind, self._node, self._serial, self._key_id, self._counter)
         sealed = head + payload

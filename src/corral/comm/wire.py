@@ -37,6 +37,7 @@ KeyHalf = Annotated[bytes, msgspec.Meta(min_length=KEY_HALF, max_length=KEY_HALF
 FEATURE_RELAY: Final = 1  # compatible: this corrald answers questions on PORT_RELAY
 FEATURE_LINKS: Final = 2  # compatible: this member listens on all links, answers pings, and keeps its datagram keys
 FEATURE_PORTS: Final = 4  # compatible: this corrald has the ports of programs
+FEATURE_PROBES: Final = 8  # compatible: this corrald accepts padded probes, and answers probes
 FEATURE_OUTLAST: Final = 16  # compatible: the datagram keys of this corrald outlast a session
 READ_ONLY_COMPATIBLE: Final = 0
 INCOMPATIBLE: Final = 0

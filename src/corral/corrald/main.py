@@ -57,7 +57,7 @@ from corral.real import endnote, syscalls, systemd
 from corral.real.disk.hostfiles import RealHostFiles
 from corral.real.disk.reservations import RealUnits
 from corral.real.installation import DEFAULT_SOCKET, PURE_PYTHON, local_node_of
-from corral.real.net.interfaces import mtu_between
+from corral.real.net.interfaces import datagram_max, mtu_between
 from corral.real.pki.certificate import ends_of, load_certificate
 from corral.real.pki.identity import NodeCertificate
 from corral.real.proc.process import machine_id, start_time
@@ -237,25 +237,11 @@ async def serve(
     while True:
         presence = provider_of(config, node_id, log.info)
         node: Node = Node(
-            world,
-            config,
-            node_id,
-            paths,
-            uid=os.getuid(),
-            log=log_event,
-            machine_id=machine_id(),
-            ask_to_end=ask_to_end,
-            loop_statistics=world.loop_figures,
-            presence=presence,
-            files=files,
-            mounts=mounts,
-            records=records,
-            units=units,
-            machine=machine,
-            installation=installation,
-            config_file=config_file,
-            storages=storages,
-        )
+            world, config, node_id, paths, uid=os.getuid(), log=log_event, machine_id=machine_id(),
+            ask_to_end=ask_to_end, loop_statistics=world.loop_figures, presence=presence, files=files, mounts=mounts,
+            records=records, units=units, machine=machine, installation=installation, config_file=config_file,
+            storages=storages, datagram_max=datagram_max,
+        )  # fmt: skip
         node.roster.check(free_space.objection)
         if presence is not None:
             node.roster.watch(partial(follow, presence))

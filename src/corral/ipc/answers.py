@@ -91,6 +91,10 @@ class NetworkLink(msgspec.Struct, frozen=True, kw_only=True):
     round_trip: float | None = None  # seconds
     loss: float | None = None  # the part of the last 100 pings that got no answer
     error: str = ""
+    small_packets: str = ""  # This is `pass`, `lost` or `unknown`, and empty from a version without BAD_LINKS.
+    recent_loss: float | None = None  # This is the lost part of the small packets in the last minutes.
+    large_packets: str = ""  # This has the same values, for datagrams of `large_size` bytes.
+    large_size: int | None = None
 
 
 class ConfiguredNode(msgspec.Struct, frozen=True, kw_only=True):

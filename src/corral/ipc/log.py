@@ -12,6 +12,7 @@ import msgspec
 from corral.base.capabilities import Capability
 from corral.base.causes import ClosedPort, FenceOperator, KilledProcess, Label, Others, SilentDisk
 from corral.base.ids import MemberId, NodeId, ViewId
+from corral.base.packets import LOST, PASS
 from corral.base.time import Instant
 from corral.ipc.answers import Question
 
@@ -180,6 +181,36 @@ class NetworkLinkChosen(LogEvent, frozen=True, tag="link.chosen"):
 
     def sentence(self, label: Label = str) -> str:
         return f"traffic to node {label(self.node)} moves to link {self.link} ({self.address})"
+
+
+class PacketLoss(LogEvent, frozen=True, tag="link.loss"):
+    node: NodeId
+    link: int
+    address: str
+    state: str  # `lost` begins the warning, and `pass` or `unknown` ends it
+    loss: float | None
+
+    def sentence(self, label: Label = str) -> str:
+        news = {
+            LOST: f"loses packets, {100 * (self.loss or 0):.1f} % in the last minutes; `corral health` names the host",
+            PASS: "no longer loses packets",
+        }.get(self.state, "is silent, so it is not known whether it still loses packets")
+        return f"link {self.link} to node {label(self.node)} ({self.address}) {news}"
+
+
+class LargePackets(LogEvent, frozen=True, tag="link.large_packets"):
+    node: NodeId
+    link: int
+    address: str
+    state: str  # as in PacketLoss
+    size: int
+
+    def sentence(self, label: Label = str) -> str:
+        news = {
+            LOST: f"drops packets with {self.size} bytes of data, while small ones arrive; check the MTU of the switch",
+            PASS: "carries large packets again",
+        }.get(self.state, "cannot be tested, so it is not known whether it still drops large packets")
+        return f"link {self.link} to node {label(self.node)} ({self.address}) {news}"
 
 
 class Listening(LogEvent, frozen=True, tag="link.listening"):

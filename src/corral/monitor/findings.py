@@ -4,7 +4,7 @@ The fields of these classes are the `fields` of `corral health --json` (docs/ref
 """
 
 import datetime
-from typing import Final, Literal
+from typing import Literal
 
 import msgspec
 
@@ -22,8 +22,6 @@ from corral.monitor.remedies import remedy_of
 from corral.monitor.steps import NextStep, Site
 from corral.monitor.verdict import CheckCode
 from corral.real.installation import local_node_of
-
-PAIRS_SHOWN: Final = 3
 
 
 class HealthFinding(msgspec.Struct, frozen=True):
@@ -552,26 +550,6 @@ class DirectThreadsOff(HealthFinding, frozen=True):
 
     def next_step(self, site: Site, node: NodeId) -> NextStep:
         return site.with_restart(node, site.step(node, "raise that limit, and restart the node", ""))
-
-
-class LinkFault(HealthFinding, frozen=True):
-    """`error` is the cause for which the node does not listen on that link."""
-
-    link: int
-    pairs: list[tuple[NodeId, NodeId]]
-    error: str = ""
-
-    def cause(self, site: Site, node: NodeId) -> str:
-        label = site.names.label
-        pairs = ", ".join(f"{label(one)} and {label(other)}" for one, other in self.pairs[:PAIRS_SHOWN])
-        more = f", and {len(self.pairs) - PAIRS_SHOWN} more pairs" if len(self.pairs) > PAIRS_SHOWN else ""
-        error = _clause(f"; {site.node(node)} reports: ", self.error)
-        return f"link {self.link} is down between the nodes {pairs}{more}, so they depend on another link{error}"
-
-    def next_step(self, site: Site, node: NodeId) -> NextStep:
-        where = f"of {site.node(node)}" if node else "of that network"
-        text = f"check the cables, addresses and firewall rules {where}; this shows all links"
-        return NextStep(text, site.corral(site.asked, "link", "list"))
 
 
 class KernelLack(HealthFinding, frozen=True):

@@ -33,6 +33,7 @@ from corral.monitor.datastores import configured_datastores
 from corral.monitor.findings import HealthFinding
 from corral.monitor.guests import check_guests
 from corral.monitor.hostchecks import Failed, check_hosts
+from corral.monitor.linkchecks import check_links, unwatched
 from corral.monitor.losses import ChangesLost
 from corral.monitor.notices import check_notices
 from corral.monitor.ownmounts import waiting_for
@@ -67,7 +68,7 @@ def verdict_of(snapshot: Snapshot, thresholds: Thresholds = DEFAULTS) -> Verdict
         *_nodes(snapshot),
         *_versions(snapshot),
         *_margin(snapshot),
-        *_links(snapshot),
+        *check_links(snapshot),
         *_configurations(snapshot),
         *_ports(snapshot),
         *_files(snapshot),
@@ -106,7 +107,8 @@ def verdict_of(snapshot: Snapshot, thresholds: Thresholds = DEFAULTS) -> Verdict
     sentences = tuple(last.note(site) for _, last in scrubs)
     of_trims = tuple(last.note(site) for _, last in trims)
     maintenance, losses = tuple(_maintenance(snapshot, site)), tuple(_losses(snapshot, site))
-    return replace(_verdict(failed, site), maintenance=maintenance, scrubs=sentences, losses=losses, trims=of_trims)
+    verdict = replace(_verdict(failed, site), networks=tuple(unwatched(snapshot, site)))
+    return replace(verdict, maintenance=maintenance, scrubs=sentences, losses=losses, trims=of_trims)
 
 
 def unreachable(socket: str, error: str | Exception, local_cluster: str = "") -> Verdict:
@@ -300,25 +302,6 @@ def _files(snapshot: Snapshot) -> Failed:
         elif file is not None and file.state not in (FileState.CURRENT, FileState.NEWER) and file.path not in reported:
             reported |= {file.path} if local else set()
             yield CheckCode.CONFIG_NOT_APPLIED, node, findings.FileDifference(file)
-
-
-def _links(snapshot: Snapshot) -> Failed:
-    """Yields one check for each link that is down between nodes which still reach each other. If one node is in all of
-    these pairs, the fault is probably there."""
-    down: dict[int, set[tuple[NodeId, NodeId]]] = {}
-    errors: dict[int, tuple[NodeId, str]] = {}
-    for node, state in snapshot.known.items():
-        for peer in state.membership.nodes:
-            if any(link.state == "up" for link in peer.links):
-                for link in peer.links:
-                    if link.state == "down":
-                        down.setdefault(link.link, set()).add((min(node, peer.id), max(node, peer.id)))
-                        if link.error:
-                            errors.setdefault(link.link, (node, link.error))
-    for number, pairs in sorted(down.items()):
-        common = set.intersection(*map(set, pairs))
-        node, error = errors.get(number, (common.pop() if len(common) == 1 else CLUSTER, ""))
-        yield CheckCode.LINK_DOWN, node, findings.LinkFault(number, sorted(pairs), error)
 
 
 def _configurations(snapshot: Snapshot) -> Failed:

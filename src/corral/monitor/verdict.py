@@ -73,6 +73,8 @@ class CheckCode(StrEnum):
     CONFIG_OUTDATED = "CONFIG_OUTDATED"
     LINK_DOWN = "LINK_DOWN"
     MTU_DIFFERS = "MTU_DIFFERS"
+    LINK_DROPS_LARGE_PACKETS = "LINK_DROPS_LARGE_PACKETS"
+    LINK_LOSES_PACKETS = "LINK_LOSES_PACKETS"
     CLOCK_DIFFERS = "CLOCK_DIFFERS"
     PATH_LOST = "PATH_LOST"
     LUN_SLOW = "LUN_SLOW"
@@ -138,7 +140,7 @@ class Verdict(msgspec.Struct, frozen=True):
     """The result of all health checks. `checks` are in the order of their codes, so the worst one is the first.
     `maintenance` has a sentence for each node on standby, and `scrubs` one for the last scrub of each filesystem.
     `losses` has one for each mount that has lost changes in a failure, until that is acknowledged. `trims` has one
-    for the nightly trim of each filesystem."""
+    for the nightly trim of each filesystem. `networks` has one if the links of some nodes are not checked."""
 
     status: Health
     checks: tuple[HealthCheck, ...] = ()
@@ -146,6 +148,7 @@ class Verdict(msgspec.Struct, frozen=True):
     scrubs: tuple[str, ...] = ()
     losses: tuple[str, ...] = ()
     trims: tuple[str, ...] = ()
+    networks: tuple[str, ...] = ()
 
     def lines(self) -> list[str]:
         """The status with the failed codes and their nodes, and then two lines for each check."""
@@ -159,5 +162,6 @@ class Verdict(msgspec.Struct, frozen=True):
             lines += [f"[{check.severity}] {check.code}: {check.cause}", f"    what to do: {check.next_step}"]
         lines += [f"[loss] {sentence}" for sentence in self.losses]
         lines += [f"[maintenance] {sentence}" for sentence in self.maintenance]
+        lines += [f"[network] {sentence}" for sentence in self.networks]
         lines += [f"[trim] {sentence}" for sentence in self.trims]
         return [*lines, *(f"[scrub] {sentence}" for sentence in self.scrubs)]

@@ -8,7 +8,7 @@ from typing import NamedTuple
 from corral.base.errors import ClusterError
 from corral.base.ids import NodeIncarnation
 from corral.base.world import Connection, ConnectionHandler
-from corral.comm.wire import FEATURE_OUTLAST, FEATURE_PORTS, FEATURE_RELAY
+from corral.comm.wire import FEATURE_OUTLAST, FEATURE_PORTS, FEATURE_PROBES, FEATURE_RELAY
 from corral.fence.key import cluster_tag
 from corral.ipc import log as logged
 from corral.ipc.page import PAGE_SIZE, PageWriter
@@ -126,7 +126,10 @@ def _make_links(node: NodeParts, closing: Closing, stored: Stored, departure: De
         cluster=node.config.name,
         cluster_uuid=node.cluster_uuid,
         limits=Limits.for_detect(node.config.detect_ns, node.config.recover_ns),
-        features=FEATURE_RELAY | FEATURE_PORTS | (FEATURE_OUTLAST if node.machine.presence is None else 0),
+        features=FEATURE_RELAY
+        | FEATURE_PORTS
+        | FEATURE_PROBES
+        | (FEATURE_OUTLAST if node.machine.presence is None else 0),
         rejected=lambda event: node.event_log.add(logged.PeerRefused(event.node, event.kind, event.detail)),
         outdated=lambda known: node.agreement.outdated(known),
     )
@@ -134,7 +137,10 @@ def _make_links(node: NodeParts, closing: Closing, stored: Stored, departure: De
     rounds = Rounds(node, stored, departure.cannot_persist)
     node.recovery, node.recovery_driver = rounds.engine, rounds.driver
     closing.engines.callback(rounds.driver.stop)
-    node.network = NodeNetwork(node.world, node.comm, node.roster, node, node.event_log.add)
+    node.network = NodeNetwork(
+        node.world, node.comm, node.roster, node, node.event_log.add, lambda: node.agreement.links.gaps,
+        node.machine.datagram_max,
+    )  # fmt: skip
     closing.links.callback(node.network.close)
 
 

@@ -33,6 +33,7 @@ from corral.node.answers.status import Answers
 from corral.node.assembly import assemble
 from corral.node.departure import Departure
 from corral.node.membership.configfile import ConfigFile
+from corral.node.membership.quality import DatagramMax
 from corral.node.parts import Machine, NodeExit, NodeParts, Paths
 from corral.node.supervision.hostmounts import HostMounts
 
@@ -66,10 +67,11 @@ class Node:
         machine: MachineControl | None = None,
         config_file: ConfigFile | None = None,
         storages: ReadStorages | None = None,
+        datagram_max: DatagramMax | None = None,
     ) -> None:
         around = Machine(
             uid, machine_id, ask_to_end, loop_statistics or dict, presence, files, mounts, installation, records, units,
-            machine, config_file, storages,
+            machine, config_file, storages, datagram_max,
         )  # fmt: skip
         self.parts: Final = NodeParts(world, config, node, paths, around, log)
         self.departure: Final = Departure(self.parts)

@@ -41,6 +41,7 @@ from corral.node.membership.agreement import Agreement
 from corral.node.membership.changes import Changes
 from corral.node.membership.configfile import ConfigFile
 from corral.node.membership.network import NodeNetwork
+from corral.node.membership.quality import DatagramMax
 from corral.node.membership.roster import Roster
 from corral.node.membership.voteclaim import VoteClaim
 from corral.node.ports.node import NodePorts
@@ -81,6 +82,7 @@ class Machine(NamedTuple):
     control: MachineControl | None  # This has the watchdog and the reset.
     config_file: ConfigFile | None
     storages: ReadStorages | None  # This compares the datastores with the storages of Proxmox VE.
+    datagram_max: DatagramMax | None  # The links are tested with packets of this size.
 
 
 class NodeExit(NamedTuple):

@@ -26,7 +26,7 @@ from corral.comm.actions import Abandon, Action, Connect, Deliver, Limits, Refus
 from corral.comm.contact import Contact, Route, participant_contact
 from corral.comm.engine import CommEngine, Statistics
 from corral.comm.handshake import Identity
-from corral.comm.seal import PAYLOAD_MAX, PING, PONG
+from corral.comm.seal import PAYLOAD_MAX, PING, PONG, PROBE, PROBED
 from corral.comm.session import SessionEngine
 from corral.comm.wire import FEATURE_LINKS, KEY_HALF
 from corral.ipc.control import Attached
@@ -119,6 +119,7 @@ class NativeComm:
         self._next_connection = 1
         self._dials: dict[int, asyncio.Task[None]] = {}
         self._pongs: Callable[[MemberId, bytes], None] | None = None
+        self._probes: Callable[[MemberId, Route, int, bytes], None] | None = None
         self.listeners: Final = Listeners(world, self._accept, self._datagram_received)
         self._port = 0
         self._announced: list[str] = []  # the addresses of this participant that other members may know
@@ -251,12 +252,20 @@ class NativeComm:
 
     def ping(self, peer: MemberId, route: Route, payload: bytes) -> None:
         """Sends a datagram on one route, which the peer returns on that route to the receiver of `listen_pongs`."""
-        datagram = self._engine.seal_probe(peer, PING, payload)
+        self.probe(peer, route, PING, payload)
+
+    def probe(self, peer: MemberId, route: Route, kind: int, payload: bytes) -> None:
+        """Sends a datagram of that kind on one route, if the peer knows the kind."""
+        datagram = self._engine.seal_probe(peer, kind, payload)
         if datagram is not None:
             self.listeners.send(route.source, route.address, datagram)
 
     def listen_pongs(self, deliver: Callable[[MemberId, bytes], None]) -> None:
         self._pongs = deliver
+
+    def listen_probes(self, deliver: Callable[[MemberId, Route, int, bytes], None]) -> None:
+        """`deliver` gets the sender of each PROBE and PROBED, the route back to it, the kind and the payload."""
+        self._probes = deliver
 
     # --- beyond the contract: corralds, heartbeats -------------------------------------------------------------------
 
@@ -373,9 +382,10 @@ class NativeComm:
             return
         peer, kind, payload = opened
         if kind == PING:
-            pong = self._engine.seal_probe(peer, PONG, payload)
-            if pong is not None:
-                self.listeners.send(ours, its, pong)
+            self.probe(peer, Route(ours, its), PONG, payload)
+        elif kind in (PROBE, PROBED):
+            if self._probes is not None:
+                self._probes(peer, Route(ours, its), kind, payload)
         elif kind != PONG or peer in self._up:
             deliver = self._pongs if kind == PONG else self._datagrams
             if deliver is not None:

@@ -212,6 +212,10 @@ class Cluster:
         """The reservations of the disks, as the corrald of that machine reaches them."""
         return None
 
+    def datagram_max(self, own: str, other: str) -> int:
+        """The largest datagram that is one packet between these hosts."""
+        return 1472
+
     def started(self, number: NodeId, node: Node) -> None:
         self.oracle.listen(number, node)
 
@@ -237,6 +241,7 @@ class Cluster:
                     units=units,
                     config_file=self.config_file(number),
                     machine=self.watchdogs[number].control(world),
+                    datagram_max=self.datagram_max,
                 )
                 try:
                     await node.start()

@@ -70,6 +70,17 @@ def test_traffic_leaves_a_lossy_link_only_for_a_good_one() -> None:
     assert (round(first.loss, 1), second.loss, second.round_trip_ns) == (0.1, 0, MILLISECOND)
 
 
+def test_lost_pings_are_counted_but_neither_an_outage_nor_a_stalled_peer() -> None:
+    def lost(passes):
+        measured = Measured(0, 0)
+        measured.run(100, passes)
+        measured.run(40)
+        return [each.lost for each in measured.monitor.take_packets(2).values()]
+
+    assert lost(lambda ping: ping.route == B or ping.number % 10) == [10, 0]
+    assert lost(lambda ping: ping.route == B) == lost(lambda ping: ping.number % 10) == [0, 0]
+
+
 def test_an_answer_to_no_ping_is_ignored() -> None:
     measured = Measured(0, 0)
     before = measured.monitor.figures(2)

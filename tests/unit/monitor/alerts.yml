@@ -245,6 +245,8 @@ tests:
       - {series: 'corral_health_check{job="corral",instance="a",code="GUEST_REPLICA_LATE",severity="warning"}', values: 0x10 1x70}
       - {series: 'corral_health_check{job="corral",instance="a",code="NOTICE_FAILED",severity="warning"}', values: 0x10 1x70}
       - {series: 'corral_health_check{job="corral",instance="a",code="MTU_DIFFERS",severity="warning"}', values: 0x10 1x70}
+      - {series: 'corral_health_check{job="corral",instance="a",code="LINK_LOSES_PACKETS",severity="warning"}', values: 0x10 1x70}
+      - {series: 'corral_health_check{job="corral",instance="a",code="LINK_DROPS_LARGE_PACKETS",severity="warning"}', values: 0x10 1x70}
       - {series: 'corral_health_check{job="corral",instance="a",code="CLOCK_DIFFERS",severity="warning"}', values: 0x10 1x70}
       - {series: 'corral_health_check{job="corral",instance="a",code="PORT_OUTSIDE_RANGE",severity="warning"}', values: 0x10 1x70}
       - {series: 'corral_health_check{job="corral",instance="a",code="LINK_DOWN",severity="warning"}', values: 0x10 1x70}
@@ -697,6 +699,22 @@ tests:
           - exp_labels: {severity: ticket, cluster: home, code: MTU_DIFFERS}
             exp_annotations:
               summary: The hosts of cluster home have different MTUs
+              description: *health
+      - {eval_time: 11m, alertname: CorralLinkLosesPackets}
+      - eval_time: 75m
+        alertname: CorralLinkLosesPackets
+        exp_alerts:
+          - exp_labels: {severity: ticket, cluster: home, code: LINK_LOSES_PACKETS}
+            exp_annotations:
+              summary: A link between the nodes of cluster home loses packets
+              description: *health
+      - {eval_time: 11m, alertname: CorralLinkDropsLargePackets}
+      - eval_time: 75m
+        alertname: CorralLinkDropsLargePackets
+        exp_alerts:
+          - exp_labels: {severity: ticket, cluster: home, code: LINK_DROPS_LARGE_PACKETS}
+            exp_annotations:
+              summary: A link between the nodes of cluster home drops large packets
               description: *health
       - {eval_time: 11m, alertname: CorralClockDiffers}
       - eval_time: 75m

@@ -147,6 +147,23 @@ def spare_down(*peers):
     return on_2(view={"nodes": [replace(each, links=links(each.id)) for each in state_of(2).membership.nodes]})
 
 
+def measured(links):
+    """`links` has the fields of the link from one node to another."""
+    good = answers.NetworkLink(
+        link=0, source="a:1", address="b:1", priority=0, state="up", used=True, small_packets="pass"
+    )
+
+    def state(node):
+        peers = state_of(node).membership.nodes
+        nodes = [replace(each, links=[replace(good, **links.get((node, each.id), {}))]) for each in peers]
+        return state_of(node, view={"nodes": nodes})
+
+    return snapshot_of({node: state(node) for node in (1, 2, 3)})
+
+
+LOSSY, NARROW = {"small_packets": "lost", "recent_loss": 0.1}, {"large_packets": "lost", "large_size": 8972}
+
+
 def ends(**installation):
     return on_2(condition={"installation": replace(INSTALLATION, **installation)})
 
@@ -304,6 +321,12 @@ FAULTS = [
     ("FENCE_MAY_FAIL", on_2(condition={"fence_problems": ("no agent",)}), 2, "corral fence check"),
     ("LINK_DOWN", spare_down(1, 3), 2, "corral link list"),
     ("LINK_DOWN", spare_down(1), None, "corral link list"),
+    ("LINK_LOSES_PACKETS", measured({(1, 2): LOSSY, (2, 3): LOSSY}), 2, "corral link list"),
+    ("LINK_LOSES_PACKETS", measured({(1, 2): LOSSY, (3, 2): {"recent_loss": 0.05}}), 2, "corral link list"),
+    ("LINK_LOSES_PACKETS", measured({(1, 2): LOSSY, (3, 2): {"recent_loss": 0.01}}), None, "corral link list"),
+    ("LINK_LOSES_PACKETS", measured({(1, 2): LOSSY, (2, 3): LOSSY, (3, 1): LOSSY}), None, "corral link list"),
+    ("LINK_DROPS_LARGE_PACKETS", measured({(1, 2): NARROW, (3, 2): NARROW}), 2, "corral link list"),
+    ("LINK_DROPS_LARGE_PACKETS", measured({(1, 2): NARROW, (2, 1): NARROW}), None, "corral link list"),
     ("CONFIG_DIFFERS", on_2(condition={"config_digests": {"[cman]": "11"}}), 2, ""),
     ("CONFIG_OUTDATED", versions(3, 2, 3), 2, "corral cman status"),
     ("CONFIG_NOT_APPLIED", with_file(FileState.EDITED, keys=("detect",)), 2, "corral config apply"),
@@ -334,6 +357,16 @@ FAULTS = [
         "journalctl -e -u corrald",
     ),
 ]
+
+
+def test_a_single_lossy_pair_names_both_ends():
+    (check,) = verdict_of(measured({(3, 2): LOSSY})).checks
+    assert re.search(r"of node 2\b.* and node 3\b", check.next_step)
+
+
+def test_a_node_that_does_not_watch_its_links_is_named():
+    _, line = verdict_of(measured({(2, 1): {"small_packets": ""}})).lines()
+    assert re.match(r"\[network\] it is not known whether the links of node 2\b.* before 0\.5\.0", line)
 
 
 @pytest.mark.parametrize("absences", [(), (Absence(3, 1, True, NOW),)], ids=["absent", "stopped"])

@@ -14,7 +14,7 @@ def why_down(disconnected: str, reported: frozenset[int] | None, overdue_ns: int
     """`reported`: the nodes that corosync reports; None for corral's own heartbeats."""
     comm = SimpleNamespace(why_down=lambda node: disconnected, reports_removal=lambda node: False)
     if reported is None:
-        return HeartbeatLinks(None, comm, None).why_down(2).sentence()  # type: ignore[arg-type]
+        return HeartbeatLinks(None, comm, SimpleNamespace(gaps=None)).why_down(2).sentence()  # type: ignore[arg-type]
     engine = SimpleNamespace(reported=Presence(reported, True), overdue_ns=lambda _: overdue_ns, timing=Timing(SECOND))
     provider = SimpleNamespace(name="corosync")
     return ProvidedLinks(None, comm, engine, provider).why_down(2).sentence()  # type: ignore[arg-type]

@@ -12,6 +12,7 @@ from prometheus_client.core import Metric
 
 from corral.api.cman import FILESYSTEM_PREFIX, LOCKSPACE_PREFIX
 from corral.base.capabilities import Capability
+from corral.base.packets import LOST, PASS
 from corral.base.text import encodable
 from corral.comm.engine import Statistics as Traffic
 from corral.ipc.answers import FencingState, NetworkLink, ParticipantFigures
@@ -102,6 +103,13 @@ def _network_link(found: Families, measured: NetworkLink, /, **labels: str) -> N
     found.gauge("corral_network_link_round_trip_seconds", text, measured.round_trip, **labels)
     text = "The part of the last 100 pings on this link that got no answer."
     found.gauge("corral_network_link_loss_ratio", text, measured.loss, **labels)
+    text = "The part of the heartbeats or pings on this link that was lost in the last minutes, without outages."
+    found.gauge("corral_network_link_recent_loss_ratio", text, measured.recent_loss, **labels)
+    lost = {LOST: 1, PASS: 0}
+    text = "1 if this link to the other node loses packets."
+    found.gauge("corral_network_link_loses_packets", text, lost.get(measured.small_packets), **labels)
+    text = "1 if this link to the other node drops large packets, and carries small ones."
+    found.gauge("corral_network_link_drops_large_packets", text, lost.get(measured.large_packets), **labels)
 
 
 def _votes(found: Families, votes: VoteState, withheld: int) -> None:

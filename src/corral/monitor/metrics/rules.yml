@@ -546,6 +546,22 @@ groups:
           summary: The hosts of cluster {{ $labels.cluster }} have different MTUs
           description: "`corral health` on any member has the cause and the next step."
 
+      - alert: CorralLinkLosesPackets
+        expr: cluster:corral_health_check:max{code="LINK_LOSES_PACKETS"} > 0
+        for: 2m
+        labels: {severity: ticket}
+        annotations:
+          summary: A link between the nodes of cluster {{ $labels.cluster }} loses packets
+          description: "`corral health` on any member has the cause and the next step."
+
+      - alert: CorralLinkDropsLargePackets
+        expr: cluster:corral_health_check:max{code="LINK_DROPS_LARGE_PACKETS"} > 0
+        for: 2m
+        labels: {severity: ticket}
+        annotations:
+          summary: A link between the nodes of cluster {{ $labels.cluster }} drops large packets
+          description: "`corral health` on any member has the cause and the next step."
+
       - alert: CorralClockDiffers
         expr: cluster:corral_health_check:max{code="CLOCK_DIFFERS"} > 0
         for: 10m

@@ -18,6 +18,7 @@ from corral.base.view import QuorumRecord
 from corral.base.world import World
 from corral.cman.events import Proved
 from corral.cman.heartbeat import HeartbeatEngine
+from corral.cman.loss import HeartbeatGaps
 from corral.cman.presence import LeaseEnds, Leaving, PresenceEngine
 from corral.cman.timing import Timing
 from corral.cman.wire import HEARTBEATS, NODE_STATES
@@ -60,6 +61,10 @@ class Links(Protocol):
     def engine(self) -> LinkEngine: ...
 
     @property
+    def gaps(self) -> HeartbeatGaps | None:
+        """The lost heartbeats, or None if the links have no heartbeats."""
+
+    @property
     def trouble(self) -> str: ...
 
     @property
@@ -91,6 +96,7 @@ class HeartbeatLinks:
         self._driver: Driver[Any]
         self.undecodable = 0
         self.states: Mapping[NodeId, str] = {}
+        self.gaps: Final = engine.gaps
         self.trouble: Final = ""
         self.no_lease: Final = causes.NoLease()
 
@@ -139,6 +145,7 @@ class ProvidedLinks:
         self._driver: Driver[Any]
         self.undecodable = 0
         self.states: Mapping[NodeId, str] = {}
+        self.gaps: Final = None
         self.no_lease: Final = causes.NoLease(provider.name)
 
     @property

@@ -23,6 +23,7 @@ from corral.base.ids import MemberId, NodeId
 from corral.base.time import FOREVER, MILLISECOND, SECOND, Instant
 from corral.base.view import View
 from corral.base.world import DEFAULT_TRANSPORT, Timer, World
+from corral.cman.loss import HeartbeatGaps
 from corral.comm.contact import Contact, Route
 from corral.comm.links import DOWN, UP, LinkChanged, LinkChosen, LinkMonitor, LinkPlan, Ping
 from corral.comm.wire import FEATURE_LINKS
@@ -30,6 +31,7 @@ from corral.config.schema import ClusterConfig
 from corral.ipc import log
 from corral.ipc.answers import NetworkLink
 from corral.node.control import ControlSocket
+from corral.node.membership.quality import DatagramMax, LinkQuality
 from corral.node.membership.roster import Roster
 from corral.node.supervision.participants import Local
 from corral.node.supervision.supervisor import Supervisor
@@ -107,7 +109,14 @@ class Networked(Protocol):
 @final
 class NodeNetwork:
     def __init__(
-        self, world: World, comm: NativeComm, roster: Roster, core: Networked, note: Callable[[log.LogEvent], None]
+        self,
+        world: World,
+        comm: NativeComm,
+        roster: Roster,
+        core: Networked,
+        note: Callable[[log.LogEvent], None],
+        gaps: Callable[[], HeartbeatGaps | None],
+        datagram_max: DatagramMax | None,
     ) -> None:
         self.monitor: Final = LinkMonitor(roster.config.detect_ns)
         self._world: Final = world
@@ -122,6 +131,9 @@ class NodeNetwork:
         self._reported: dict[str, str] = {}  # the errors of listeners that are in the log
         self._peers: tuple[NodeId, ...] = ()
         self._sessions: Final[dict[NodeId, MemberId]] = {}
+        is_ip = self._transport.provider == DEFAULT_TRANSPORT  # The MTU says nothing about another transport.
+        sizes = datagram_max if is_ip else None
+        self._quality: Final = LinkQuality(world, comm, self.monitor, self._sessions, gaps, sizes, note)
         self._timer: Timer | None = None
         self._timer_at: Instant = FOREVER
         self._running = False
@@ -150,6 +162,7 @@ class NodeNetwork:
 
     def close(self) -> None:
         self._running = False
+        self._quality.close()
         if self._timer is not None:
             self._timer.cancel()
 
@@ -183,8 +196,10 @@ class NodeNetwork:
                 self.monitor.forget(node)
                 comm.drop_peer(MemberId(node, 0, 0))
         self._peers = peers
+        plans = {node: links_between(config, self._node, node) for node in peers}
         for node in peers:
-            self.monitor.configure(now, node, links_between(config, self._node, node), config.recover_ns)
+            self.monitor.configure(now, node, plans[node], config.recover_ns)
+        self._quality.configure(plans)
         self.record_changed()
         self._update_listeners()
         self._act()
@@ -353,6 +368,7 @@ class NodeNetwork:
         if node not in self._peers:
             return []
         links, via = self.monitor.figures(node), self._comm.connected_to(node)
+        watched = self._quality.links[node]
         return [
             NetworkLink(
                 link=each.plan.number,
@@ -364,6 +380,10 @@ class NodeNetwork:
                 round_trip=each.round_trip_ns / SECOND or None,
                 loss=each.loss,
                 error=self._comm.listeners.errors.get(each.plan.route.source, ""),
+                small_packets=watched[each.plan.route].small.state,
+                recent_loss=watched[each.plan.route].small.loss,
+                large_packets=watched[each.plan.route].large.state,
+                large_size=watched[each.plan.route].large.size or None,
             )
             for each in links
         ]

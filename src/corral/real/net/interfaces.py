@@ -100,3 +100,11 @@ def mtu_between(own: str, other: str) -> int | None:
             probe.connect((bare(other), DISCARD_PORT))
             return probe.getsockopt(level, option)
     return None
+
+
+def datagram_max(own: str, other: str) -> int:
+    """Returns the bytes of the largest UDP datagram that is one packet on the route to a numeric address, or 0. If
+    `own` is a name, the kernel chooses the address of this machine."""
+    anywhere, headers = ("::", 48) if ":" in other else ("0.0.0.0", 28)
+    mtu = mtu_between(own, other) or mtu_between(anywhere, other)
+    return mtu - headers if mtu else 0
