@@ -112,6 +112,7 @@ nav:
   - Recover:
       - docs/recover/troubleshooting.md
       - docs/recover/node-lost.md
+      - docs/recover/bad-network.md
       - docs/recover/explain.md
       - docs/recover/disk-outages.md
       - docs/recover/mount-restarts.md

@@ -352,6 +352,14 @@ class Probation(WaitCause, frozen=True, tag="probation"):
         )
 
 
+class ReturnDelay(Probation, frozen=True, tag="return_delay"):
+    def phrase(self, label: Label = str) -> str:
+        return (
+            "a stable network: the members suspect the network of this node, and admit it in "
+            f"{self.seconds:.0f} s, or earlier if its links stay without faults"
+        )
+
+
 class KeptOut(WaitCause, frozen=True, tag="kept_out"):
     nodes: tuple[NodeId, ...]
 
@@ -430,7 +438,7 @@ class RecoveryPending(WaitCause, frozen=True, tag="recovery"):
 AnyCause = (
     Unknown | FenceCause | ParticipantCause | Several | ProviderTrouble | FirstView | NoQuorum | NewVoters | OtherVote
     | GuardPending | NoLease | RecoveryPending | NoConnection | NoHeartbeats | NoAnswer | NoState | NotReported
-    | RemovedNode | Probation | LateMembers | KeptOut
+    | RemovedNode | Probation | ReturnDelay | LateMembers | KeptOut
 )  # fmt: skip
 CAUSES: Final[tuple[type[WaitCause], ...]] = get_args(AnyCause)
 

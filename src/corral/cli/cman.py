@@ -6,7 +6,7 @@ from pathlib import Path
 import click
 from msgspec.structs import asdict
 
-from corral.asking import answer_to, connected
+from corral.asking import answer_to, ask, connected
 from corral.base.errors import ClusterError
 from corral.base.words import yes
 from corral.cli import nodenames
@@ -48,7 +48,7 @@ def status(socket: str, as_json: bool) -> None:
             for node in answer.nodes
         ]
         print_table(nodenames.summary(answer), ("node", "name", "address", "member", "link", ""), rows)
-        print_lines(*nodenames.vote_lines(answer))
+        print_lines(*nodenames.quorum_lines(answer))
         if answer.waits_for:
             print_lines(f"waiting for {answer.waits_for}")
     if not answer.quorate:
@@ -146,6 +146,15 @@ def history(socket: str, as_json: bool) -> None:
         return
     rows = [(local_time(since_boot(each.at)), each.kind, each.text) for each in entries]
     print_table("", ("when", "kind", "what"), rows)
+
+
+@cman.command()
+@acts_on_own_node
+def join(socket: str) -> None:
+    """End the wait of a node that was left out. Use it on that node after its network is repaired. Without this
+    command, the node joins by itself when its links have been stable for long enough."""
+    asyncio.run(ask(socket, "cman.join"))
+    print_lines("this node waits no longer; `corral status` shows when it is a member")
 
 
 @cman.command()

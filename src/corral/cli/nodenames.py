@@ -7,7 +7,7 @@ from corral.config.names import NodeNames, find
 from corral.ipc.answers import MEMBERSHIP, ConfiguredNode, MembershipState
 from corral.monitor.snapshot import named_nodes, names_in
 
-__all__ = ["ask_for", "find", "names_at", "remark_on", "summary", "vote_lines"]
+__all__ = ["ask_for", "find", "names_at", "quorum_lines", "remark_on", "summary"]
 
 
 def ask_for(socket: str, text: str) -> NodeId:
@@ -25,10 +25,9 @@ def remark_on(node: ConfiguredNode, trouble: str) -> str:
     return "; ".join(filter(None, (*node.remarks(), "" if node.standby and not node.member else trouble)))
 
 
-def vote_lines(status: MembershipState) -> list[str]:
-    """Returns the line about the votes, which a corrald without RELAY and a node without a quorum record cannot
-    give."""
-    return [] if status.votes is None else [status.votes.sentence(names_in(status).label)]
+def quorum_lines(status: MembershipState) -> list[str]:
+    """Returns the lines about the votes and about the suspect, as far as that node knows them."""
+    return [each.sentence(names_in(status).label) for each in (status.votes, status.suspect) if each is not None]
 
 
 def summary(status: MembershipState) -> str:

@@ -94,8 +94,8 @@ class RecoveryCoordinator:
         """The rounds under way, with the nodes that have not reported Done."""
         return {name: tuple(sorted(run.waiting)) for name, run in sorted(self._running.items())}
 
-    def tick(self, now: Instant) -> None:
-        self._evict_unreachable(now)
+    def tick(self, now: Instant, suspect: NodeId | None) -> None:
+        self._evict_unreachable(now, suspect)
         self._refuse_late_joins(now)
         self._arm()
 
@@ -312,14 +312,14 @@ class RecoveryCoordinator:
         group, member, peer = key
         return (group, peer, member) in self._unreachable
 
-    def _evict_unreachable(self, now: Instant) -> None:
-        """Evicts one of two participants without a session for `recover`:
-        the one with fewer peers (tie: the higher id)."""
+    def _evict_unreachable(self, now: Instant, suspect: NodeId | None) -> None:
+        """Evicts one of two participants without a session for `recover`: the one on the suspect, or else the one with
+        fewer peers, or else the one with the higher id."""
         for key, since in sorted(self._unreachable.items()):
             group, member, peer = key
             if not self._mutual(key) or now - since < self._timing.recover_ns or {member, peer} & self._evicted:
                 continue
-            victim = max(member, peer, key=lambda m: (self._unreached(group, m), m))
+            victim = max(member, peer, key=lambda m: (m.node == suspect, self._unreached(group, m), m))
             self._evicted.add(victim)
             other = peer if victim == member else member
             reason = f"it and {other} of {group} could not talk for {self._timing.recover_ns / 1e9:g} s"

@@ -2,9 +2,9 @@
 
 HeartbeatEngine  in:  PeerUp, PeerDown (api.comm), Received, Accepted, Installed, RecordChanged, FlagsChanged, Proved,
                       StateHangs, ViewWaits, TICK
-                 out: LinkUp, LinkDown, ConnectivityChanged, LeaseExtended, LeaseLapsed
+                 out: LinkUp, LinkDown, ConnectivityChanged, LeaseExtended, LeaseLapsed, SuspectChanged, ReturnDelayed
 MembershipEngine in:  PeerUp, PeerDown, Received, ConnectivityChanged, Attach, Active, Recovered, Leave,
-                      ServicesStopped, KnownElsewhere, FencingNow, Expel, OtherFenced, Change, TICK
+                      ServicesStopped, KnownElsewhere, FencingNow, Expel, OtherFenced, Change, JoinNow, TICK
                  out: StopServices, Accepted, Installed, RecordChanged, FlagsChanged, Excluded, Outdated, Left,
                       CleanlyStopped, ExpelFailed, ViewWaits
 The owner of the engines passes ConnectivityChanged to the MembershipEngine, and Accepted, Installed, RecordChanged,
@@ -16,7 +16,7 @@ from typing import NamedTuple
 from corral.api.comm import PeerDown, PeerUp
 from corral.base.engine import Received, Tick
 from corral.base.ids import Incarnation, NodeId, NodeIncarnation, ViewId
-from corral.base.time import Instant
+from corral.base.time import Instant, Nanoseconds
 from corral.base.view import QuorumRecord, View
 from corral.cman.secondvote import Pair
 from corral.cman.wire import Heartbeat, Message
@@ -28,12 +28,41 @@ class Row(NamedTuple):
     incarnation: Incarnation
     up: frozenset[NodeId]
     flags: int
+    silent: frozenset[NodeId] = frozenset()
+    shaky: frozenset[NodeId] = frozenset()
+    delays: bool = False  # That node asks this one to wait before it joins.
+
+
+class Suspect(NamedTuple):
+    """The node whose network is probably at fault, and the other ends of its bad links."""
+
+    node: NodeId
+    peers: tuple[NodeId, ...]
 
 
 class ConnectivityChanged(NamedTuple):
-    """The rows of this node and of every node whose link is up."""
+    """The rows of this node and of every node whose link is up, and the node to which they point."""
 
     rows: dict[NodeId, Row]
+    suspect: NodeId | None = None
+
+
+class SuspectChanged(NamedTuple):
+    """Another node, or none, has been the suspect for long enough to tell the operator."""
+
+    suspect: Suspect | None
+
+
+class ReturnDelayed(NamedTuple):
+    """The suspect was left out once more, and has to wait before it joins."""
+
+    node: NodeId
+    exclusions: int
+    wait_ns: Nanoseconds
+
+
+class JoinNow(NamedTuple):
+    """An operator ends the probation of this incarnation."""
 
 
 class LinkUp(NamedTuple):
@@ -253,5 +282,6 @@ MembershipEvent = (
     | Expel
     | OtherFenced
     | Change
+    | JoinNow
     | Tick
 )

@@ -46,13 +46,17 @@ from corral.cman.events import (
     RecordChanged,
     Row,
     StateHangs,
+    Suspect,
     ViewWaits,
 )
 from corral.cman.leaseguard import LeaseGuard
 from corral.cman.loss import HeartbeatGaps
 from corral.cman.quorum import known_nodes, shortest_lease_ns
+from corral.cman.suspects.find import suspect_of
+from corral.cman.suspects.links import ShakyLinks
+from corral.cman.suspects.returns import Returns
 from corral.cman.timing import Timing
-from corral.cman.wire import EPOCH_MAX, FORGOTTEN, HANGING, QUIET, WILLING, Heartbeat
+from corral.cman.wire import EPOCH_JUMP_MAX, EPOCH_MAX, FORGOTTEN, HANGING, QUIET, SUSPECTS, WILLING, Heartbeat
 
 HISTORY: Final = 256  # counters whose sending time is kept; an echo of an older one is ignored
 UP_MAX: Final = 64  # nodes in one heartbeat's list
@@ -76,8 +80,10 @@ class HeartbeatLink:
         self.ack_at: Instant = 0
         self.echo = 0  # the newest of our counters in its echoes
         self.up = False
-        self.seen_up: frozenset[NodeId] = frozenset()
-        self.flags = 0
+        self.row = Row(peer.incarnation, frozenset(), 0)  # from its newest heartbeat
+        self.reported: object = None  # the fields from which `row` was made
+        self.was_paused = False
+        self.wait_until: Instant = 0  # It asks this node not to join before this time.
 
 
 @final
@@ -127,6 +133,10 @@ class HeartbeatEngine:
         self._changed = True
         self._expiry: Instant = FOREVER  # no link that is up expires earlier; each of them later with every heartbeat
         self._leased = 0  # the counter from which the lease runs; only an echo of a newer one can extend it
+        self.returns: Final = Returns(timing)
+        self._bad: Final = ShakyLinks(timing)
+        self._suspect: Suspect | None = None
+        self._paused_until: Instant = 0  # Heartbeats report a stall of this node until then.
         self._out = Ready()
 
     # --- the engine contract ---------------------------------------------------------------------------------------
@@ -147,7 +157,7 @@ class HeartbeatEngine:
     def step(self, now: Instant, event: HeartbeatEvent) -> None:
         late = now - self.deadline
         if late > self.timing.late_ns:
-            self._was_stalled(late)
+            self._was_stalled(now, late)
             self.gaps.stalled(now, self.timing.heartbeat_ns)
         if isinstance(event, Received):
             self._received(now, event.peer, event.message)
@@ -202,6 +212,11 @@ class HeartbeatEngine:
         link = self._links.get(node)
         return link.round_trip_ns if link is not None and link.up else 0
 
+    @property
+    def wait_until(self) -> Instant:
+        """Returns the time until which the members ask this node not to join."""
+        return max((link.wait_until for link in self._links.values() if link.up), default=0)
+
     def guard_until(self, members: tuple[NodeIncarnation, ...]) -> Instant:
         """The earliest instant at which services of a view of `members` may start on this node (CMAN-8)."""
         return self._guard.until(members)
@@ -222,10 +237,12 @@ class HeartbeatEngine:
         if link is not None:
             if peer.incarnation == link.incarnation:
                 link.session = session
+                self._bad.session_returned(now, peer.node)
                 self._beat_soon(now)
                 return
             # The newest session is valid, even if a lost state directory has made the incarnation fall.
             self._link_down(link, "it has restarted")
+            self._bad.restarted(peer.node)
         self._links[peer.node] = HeartbeatLink(peer, session)
         self._beat_soon(now)
 
@@ -257,7 +274,7 @@ class HeartbeatEngine:
             answered_at = max(answered_at, self._sent_at[asked % HISTORY])
         return min(link.received_at, answered_at) + self.timing.detect_ns
 
-    def _was_stalled(self, late: Nanoseconds) -> None:
+    def _was_stalled(self, now: Instant, late: Nanoseconds) -> None:
         """Allows for a time in which this node or its loop did not run. The node could not receive heartbeats in that
         time, so no peer was silent."""
         for link in self._links.values():
@@ -265,6 +282,8 @@ class HeartbeatEngine:
                 link.outlasts_since += late
             link.received_at += late
             link.ack_at += late
+        if late > self.timing.heartbeat_ns:
+            self._paused_until = now + self.timing.detect_ns
 
     def _link_down(self, link: HeartbeatLink, reason: str) -> None:
         if link.up:
@@ -289,10 +308,13 @@ class HeartbeatEngine:
             link.ack_at = now
         elif beat.ack == 0:
             self._beat_soon(now)  # the peer has received no heartbeat of ours yet
-        seen_up = frozenset(beat.up)
-        if seen_up != link.seen_up or beat.flags != link.flags:
-            link.seen_up = seen_up
-            link.flags = beat.flags
+        link.was_paused = beat.was_paused
+        link.wait_until = now + beat.wait_ms * MILLISECOND if beat.wait_ms else 0
+        reported = beat.up, beat.flags, beat.silent, beat.shaky, beat.wait_ms > 0
+        if reported != link.reported:
+            link.reported = reported
+            up, silent, shaky = frozenset(beat.up), frozenset(beat.silent), frozenset(beat.shaky)
+            link.row = Row(link.incarnation, up, beat.flags, silent, shaky, beat.wait_ms > 0)
             self._changed = self._changed or link.up
         if not link.up and link.ack > 0 and self._expires(link) > now:
             link.up = True
@@ -318,7 +340,8 @@ class HeartbeatEngine:
             and 0 < beat.counter < EPOCH_MAX
             and 0 <= beat.ack <= self._counter
             and 0 <= beat.echo <= self._counter
-            and len(beat.up) <= UP_MAX
+            and max(len(beat.up), len(beat.silent), len(beat.shaky)) <= UP_MAX
+            and 0 <= beat.wait_ms < EPOCH_JUMP_MAX
         )
 
     # --- the lease -------------------------------------------------------------------------------------------------
@@ -339,6 +362,8 @@ class HeartbeatEngine:
         """Guards the leases that members may have got without an echo of this node until they accepted the view: as one
         of two nodes, or from a quorum of the record before a change."""
         self._installed = event.view.id
+        willing = [node for node, link in self._links.items() if link.up and link.row.flags & WILLING]
+        self.returns.installed(event.view, [member.node for member in event.left], willing)
         if event.view.quorate:
             self._guard.joined()
         if len(event.record.voters) == 2 or event.record.next is not None:
@@ -358,6 +383,7 @@ class HeartbeatEngine:
         self._beat_soon(now)
         for node in sorted(self._links.keys() - set(self.nodes)):
             self._link_down(self._links.pop(node), "it was removed from the cluster")
+            self._bad.removed(node)
 
     def _absent_voters(self, view: View) -> frozenset[NodeId]:
         """Returns the absent nodes with whose votes a view is quorate. One of two nodes may continue with the vote of
@@ -412,25 +438,37 @@ class HeartbeatEngine:
                 silent = link.received_at + self.timing.detect_ns <= now
                 self._link_down(link, "no heartbeat" if silent else "it does not receive this node's heartbeats")
         if self._changed:
-            self._changed = False
             self._beat_soon(now)
+        is_due = now >= self._next_beat
+        if (is_due and self._look_at_links(now)) or self._changed:
+            self._changed = False
             self._out.emit.append(self._connectivity())
-        if now >= self._next_beat:
+        if is_due:
+            self._out.emit += self.returns.look(now, self._suspect)
             self._beat(now)
         if not self._lapsed and now >= self.lease_until:
             self._lapsed = True
             self._out.emit.append(LeaseLapsed(self.lease_until))
 
+    def _look_at_links(self, now: Instant) -> bool:
+        """Returns whether other links are bad than in the last heartbeat."""
+        late = now + self.timing.detect_ns - self.timing.shaky_after_ns
+        for node, link in self._links.items():
+            if link.ack:
+                is_late = self._expires(link) <= late or (link.session is None and link.outlasts_since is not None)
+                is_willing = bool(link.row.flags & WILLING)
+                self._bad.look(now, node, is_late=is_late, was_paused=link.was_paused, is_willing=is_willing)
+        return self._bad.renew(now)
+
     def _own_flags(self) -> int:
-        return self.flags | self._hanging | (QUIET if self.quiet else 0)
+        return self.flags | SUSPECTS | self._hanging | (QUIET if self.quiet else 0)
 
     def _connectivity(self) -> ConnectivityChanged:
-        rows = {self.me.node: Row(self.me.incarnation, frozenset(self.up), self._own_flags())}
-        for node in sorted(self._links):
-            link = self._links[node]
-            if link.up:
-                rows[node] = Row(link.incarnation, link.seen_up, link.flags)
-        return ConnectivityChanged(rows)
+        up, silent, shaky = self.up, frozenset(self._bad.silent), frozenset(self._bad.shaky)
+        rows = {self.me.node: Row(self.me.incarnation, frozenset(up), self._own_flags(), silent, shaky)}
+        rows.update((node, self._links[node].row) for node in up)
+        self._suspect = suspect_of(rows)
+        return ConnectivityChanged(rows, None if self._suspect is None else self._suspect.node)
 
     def _beat(self, now: Instant) -> None:
         self._counter += 1
@@ -456,6 +494,10 @@ class HeartbeatEngine:
                 self._installed,
                 flags,
                 held_us,
+                self._bad.silent,
+                self._bad.shaky,
+                now < self._paused_until,
+                self.returns.wait_ns(now, node) // MILLISECOND if now < self.lease_until else 0,
             )
             self._out.send.append((link.peer, beat))
         self._extend_lease(now)

@@ -91,6 +91,8 @@ class LocalMember:
         self.excluded = False
         self.ended = False  # has left, or is outdated
         self.on_probation = state.excluded  # after an exclusion: until its links were up for `recover`, or it is needed
+        self._is_delayed = False  # It is the suspect, and a member asks it to stay on probation.
+        self._ignores_delays = False
         self.is_urgent = False  # It loses its mounts unless it gets a quorum soon.
         self.kept_out: Final = KeptOutNodes(peers, self._is_newcomer, self._send_at_once)
         self._timing: Final = timing
@@ -140,13 +142,17 @@ class LocalMember:
 
     @property
     def deadline(self) -> Instant:
-        return min(self._leave_by, self.probation_ends)
+        return self._leave_by if self._is_delayed else min(self._leave_by, self.probation_ends)
 
     def timers(self, now: Instant) -> None:
-        if now >= self.probation_ends:
+        if now >= self.probation_ends and not self._is_delayed:
             self.on_probation = False
         if now >= self._leave_by:
             self._leave_done(clean=False)
+
+    def join_now(self) -> None:
+        self._ignores_delays = True
+        self.on_probation = self._is_delayed = False
 
     # --- helpers of both roles -------------------------------------------------------------------------------------
 
@@ -250,7 +256,10 @@ class LocalMember:
         heard = frozenset(other for node in mine for other in rows[node].up) - {self.me.node}
         if not heard <= mine or (before is not None and not before.up <= mine):
             self._whole_since = now
-        if self.on_probation and heard <= mine and self._is_needed(rows):
+        may_wait = not (self._ignores_delays or self._entered())
+        self._is_delayed = may_wait and any(row.delays for row in rows.values())
+        self.on_probation |= self._is_delayed
+        if self.on_probation and (heard <= mine or not self.state.excluded) and self._is_needed(rows):
             self.on_probation = False
         self.kept_out.links_changed()
 
@@ -296,7 +305,8 @@ class LocalMember:
         known = (tuple(state.accepted), state.left, state.installed, state.active, state.record)
         return Promise(epoch, *known, flags, self._attachment)
 
-    def prepared(self, now: Instant, peer: MemberId, prepare: Prepare) -> None:
+    def prepared(self, now: Instant, peer: MemberId, prepare: Prepare, *, objects: bool) -> None:
+        """`objects`: the proposal leaves out a member that this node wants to keep."""
         members = prepare.members
         proposer = NodeIncarnation(peer.node, peer.incarnation)
         well_formed = agreement.valid_members(members) and prepare.epoch > 0 and self.plausible(prepare.epoch)
@@ -305,8 +315,9 @@ class LocalMember:
             return
         if self.me not in members:
             return  # meant for an earlier incarnation
-        self._peers.stalled.pop(peer.node, None)
-        reason = self._refusal(prepare, proposer)
+        if not objects:
+            self._peers.stalled.pop(peer.node, None)
+        reason = self._refusal(prepare, proposer) or (DISPLACING if objects else 0)
         if reason == OUTDATED or (reason == UNWILLING and self.willing):
             self.send_status(peer.node)
         if reason == WAIT:

@@ -19,12 +19,12 @@ CMAN-9   A node without memory is not counted in any quorum, and gets memory fro
 CMAN-29  A link outlasts its session by at most `recover`, and by at most `detect` once this node needs another view.
 """
 
-from typing import Final, final
+from typing import Final, NamedTuple, final
 
 from corral.api.comm import PeerDown, PeerUp
 from corral.base.engine import Ready, Received
 from corral.base.ids import MemberId, NodeId, NodeIncarnation
-from corral.base.time import Instant, Nanoseconds
+from corral.base.time import FOREVER, Instant, Nanoseconds
 from corral.base.view import QuorumRecord, View
 from corral.cman import quorum
 from corral.cman.agreement import voters
@@ -35,13 +35,13 @@ from corral.cman.events import (
     ConnectivityChanged,
     Expel,
     FencingNow,
+    JoinNow,
     KnownElsewhere,
     LeaseGivenUp,
     Leave,
     MembershipEvent,
     OtherFenced,
     Recovered,
-    Row,
     ServicesStopped,
     Urgent,
     ViewWaits,
@@ -75,6 +75,14 @@ SECONDS_BEFORE: Final = 1_700_000_000  # between 1970 and corral
 ROUNDS_PER_SECOND: Final = 4  # that a node may begin while it works alone; with 4, tokens stay below 2^63 until 2040
 
 
+class Doubted(NamedTuple):
+    """A Prepare to which this node objects. Its reason, such as the end of a member, may still be on the way here."""
+
+    peer: MemberId
+    prepare: Prepare
+    until: Instant
+
+
 @final
 class MembershipEngine:
     """One per corrald. `view`, `stopped` and `waiting()` are for status; all other results are events (`events.py`)."""
@@ -97,6 +105,8 @@ class MembershipEngine:
         self.me: Final = me
         self._record = state.record  # the one from which the nodes follow
         self.state: Final = state
+        self._timing: Final = timing
+        self._doubted: Doubted | None = None
         self._awake: Final = Awake(timing, now)
         self.second_vote: Final = SecondVote(me.node, nodes if two_node else (), state.record)
         self._peers: Final = Peers(me, quorum.known_nodes(nodes, state.record), self.second_vote)
@@ -110,7 +120,8 @@ class MembershipEngine:
 
     @property
     def deadline(self) -> Instant:
-        return self._awake.deadline(min(self._local.deadline, self._proposer.deadline))
+        answer_by = FOREVER if self._doubted is None else self._doubted.until
+        return self._awake.deadline(min(self._local.deadline, self._proposer.deadline, answer_by))
 
     def step(self, now: Instant, event: MembershipEvent) -> None:
         now = self._awake.step(now, self.deadline)
@@ -118,7 +129,7 @@ class MembershipEngine:
         if isinstance(event, Received):
             self._received(now, event.peer, event.message)
         elif isinstance(event, ConnectivityChanged):
-            self._connectivity(now, event.rows)
+            self._connectivity(now, event)
         elif isinstance(event, PeerUp):
             self._peer_up(now, event)
         elif isinstance(event, PeerDown):
@@ -145,17 +156,28 @@ class MembershipEngine:
             self._other_fenced(event)
         elif isinstance(event, Change):
             self._change(event)
+        elif isinstance(event, JoinNow):
+            local.join_now()
         if local.record is not self._record:
             self._record = local.record
             self._peers.nodes = quorum.known_nodes(self.nodes, local.record)
         local.timers(now)
         local.keep_needed()
+        self._answer_prepare(now)
         self._proposer.advance(now)
         if self._outlasting and (local.stopped or local.broken or local.leaving or self._proposer.wanted):
             self._stop_outlasting()
         if local.stopped:
             self._proposer.changes.rest.stopped(now)
         local.report_flags()
+
+    def _answer_prepare(self, now: Instant, *, at_once: bool = False) -> None:
+        if self._doubted is not None:
+            peer, prepare, until = self._doubted
+            objects = self._proposer.objects(now, peer, prepare)
+            if not objects or at_once or now >= until:
+                self._doubted = None
+                self._local.prepared(now, peer, prepare, objects=objects)
 
     def _stop_outlasting(self) -> None:
         """The others would pass over a coordinator that waits for a session for longer than `patience`."""
@@ -322,6 +344,8 @@ class MembershipEngine:
             return
         del self._peers.sessions[node]
         self._peers.introduced.discard(node)
+        if self._doubted is not None and self._doubted.peer == event.peer:
+            self._doubted = None
         self._local.kept_out.reported(node, ())
         if event.datagrams_pass:
             self._outlasting[node] = event.peer
@@ -329,9 +353,9 @@ class MembershipEngine:
             self._local.session_lost(event.peer)
         self._proposer.session_lost(now, node)
 
-    def _connectivity(self, now: Instant, rows: dict[NodeId, Row]) -> None:
+    def _connectivity(self, now: Instant, event: ConnectivityChanged) -> None:
         before = self._peers.rows.get(self.me.node)
-        self._peers.rows = rows
+        self._peers.rows, self._peers.suspect = event.rows, event.suspect
         self._local.links_changed(now, before)
         self._proposer.links_changed(now)
         self._forget_leavers()
@@ -364,7 +388,9 @@ class MembershipEngine:
             return
         local, proposer = self._local, self._proposer
         if isinstance(message, Prepare):
-            local.prepared(now, peer, message)
+            self._answer_prepare(now, at_once=True)
+            self._doubted = Doubted(peer, message, now + self._timing.settle_ns)
+            self._answer_prepare(now)
         elif isinstance(message, Promise):
             proposer.promised(now, peer, message)
         elif isinstance(message, Propose):

@@ -22,6 +22,7 @@ class Peers:
         self.sessions: dict[NodeId, PeerUp] = {}
         self.introduced: set[NodeId] = set()  # nodes whose Status has arrived in the present session
         self.rows: dict[NodeId, Row] = {}
+        self.suspect: NodeId | None = None  # the node to which the rows point
         self.epoch_seen = 0  # the highest one that another node has promised, as far as known
         self.leaving: dict[NodeId, Incarnation] = {}  # others that asked to be left out
         self.barred: dict[NodeId, Incarnation] = {}  # incarnations that must start again first
@@ -33,6 +34,10 @@ class Peers:
             return True
         row = self.rows.get(member.node)
         return row is not None and row.incarnation == member.incarnation
+
+    def must_go(self, member: NodeIncarnation) -> bool:
+        """Returns whether no later view may have this incarnation, whatever its links are."""
+        return any(each.get(member.node) == member.incarnation for each in (self.leaving, self.barred, self.expelled))
 
     def counted(self, record: QuorumRecord) -> QuorumRecord:
         """Returns the record by which this node counts votes now (CMAN-14)."""

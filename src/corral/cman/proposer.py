@@ -9,6 +9,7 @@ the same time. If each agent restarted the first one, a node whose fencing fails
 although its return ends that fencing.
 """
 
+from functools import partial
 from typing import Final, final
 
 from corral.base.ids import MemberId, NodeId, NodeIncarnation, ViewId
@@ -20,6 +21,7 @@ from corral.cman.events import Row
 from corral.cman.latemembers import LateMembers
 from corral.cman.member import LocalMember
 from corral.cman.peers import Peers
+from corral.cman.suspects.removals import Removals
 from corral.cman.target import LastTarget, WantedView
 from corral.cman.timing import Timing
 from corral.cman.wire import (
@@ -53,6 +55,7 @@ class Proposer:
         self._local: Final = local
         self._peers: Final = peers
         self._timing: Final = timing
+        self._removals: Final = Removals(local, peers, timing)
         self._last_target: Final = LastTarget()
         self._started_at: Final = now
         self._misses: dict[NodeId, int] = {}
@@ -86,23 +89,30 @@ class Proposer:
         """Starts afresh after this node has installed a view."""
         self._failures = 0
         self.wanted = self._expected = ()
+        self._removals.installed()
+
+    def objects(self, now: Instant, peer: MemberId, prepare: Prepare) -> bool:
+        """Returns whether the proposal of that peer leaves out a member that this node wants to keep."""
+        proposer = NodeIncarnation(peer.node, peer.incarnation)
+        return self._removals.objects(now, self._target(now), proposer, prepare.members)
 
     # --- the choice of the next view -------------------------------------------------------------------------------
 
-    def _eligible(self, now: Instant, node: NodeId, row: Row) -> bool:
+    def _eligible(self, node: NodeId, row: Row) -> bool:
         peers, local = self._peers, self._local
         return (
             bool(row.flags & WILLING)
             and local.admits(node)
-            and peers.stalled.get(node, now) <= now
-            and peers.leaving.get(node) != row.incarnation
-            and row.incarnation not in (peers.barred.get(node), peers.expelled.get(node))
+            and not peers.must_go(NodeIncarnation(node, row.incarnation))
             and row.incarnation >= local.state.known.get(node, 0)
             and not local.would_suspend(NodeIncarnation(node, row.incarnation))
         )
 
     def _target(self, now: Instant, *, agents: bool = True) -> WantedView | None:
         """Returns the view that this node wants now. `agents`: leave out the newcomers on which a fence agent works."""
+        return self._removals.choose(now, partial(self._best_without, agents=agents))
+
+    def _best_without(self, unwanted: set[NodeId], *, agents: bool) -> WantedView | None:
         peers, local = self._peers, self._local
         mine = peers.rows.get(self._me.node)
         if mine is None or mine.flags & HANGING:
@@ -113,7 +123,8 @@ class Proposer:
             node: row
             for node, row in peers.rows.items()
             if node in mine.up
-            and self._eligible(now, node, row)
+            and node not in unwanted
+            and self._eligible(node, row)
             and not (agents and local.kept_out.is_refused_here(NodeIncarnation(node, row.incarnation)))
         }
         rows[self._me.node] = Row(self._me.incarnation, mine.up, local.flags | (mine.flags & QUIET))
@@ -134,8 +145,11 @@ class Proposer:
         return target.quorate and not view.quorate
 
     def _starts(self, target: WantedView) -> Instant:
-        """Returns the time when an attempt for this target may begin: at once after a loss; after a gain, more nodes
-        may follow."""
+        """Returns the time when an attempt for this target may begin."""
+        return max(self._settles(target), self._removals.earliest(target))
+
+    def _settles(self, target: WantedView) -> Instant:
+        """Returns the time when the links have settled: at once after a loss; after a gain, more nodes may follow."""
         local, timing = self._local, self._timing
         view = local.view
         if view is None:
@@ -184,6 +198,8 @@ class Proposer:
                 self._wanted_at = now  # The coordinator has a reason to wait.
             delay_ns = self._timing.rejoin_ns if self.late.may_delay(target) else 0
             due = max(self._starts(target) + delay_ns, self._local.progress_at) + self._timing.patience_ns
+            if now >= due and self._only_grows(target):
+                due = now + self._timing.detect_ns
             if now < due:
                 self._due = due
                 self._remind(now, coordinator)
@@ -191,9 +207,17 @@ class Proposer:
             if self._keep_expelled(now, coordinator):
                 continue
             stalled[coordinator] = now + self._timing.recover_ns
-        for until in stalled.values():
+        for until in (*stalled.values(), self._removals.abstains_until):
             if until > now:
                 self._due = min(self._due, until)
+
+    def _only_grows(self, target: WantedView) -> bool:
+        """Returns whether a working view only lacks newcomers. Its coordinator may know that they do not answer, and
+        would be fenced if it were passed over for that."""
+        local, view = self._local, self._local.view
+        if view is None or not view.quorate or local.stopped or local.broken:
+            return False
+        return target.coordinator in view.nodes and set(view.members) < set(target.members)
 
     def _keep_expelled(self, now: Instant, coordinator: NodeId) -> bool:
         """Returns whether only an expelled member was the reason for another view. Then that member stays. The
@@ -356,7 +380,11 @@ class Proposer:
             self._abandon(now, at_once=True)
 
     def links_changed(self, now: Instant) -> None:
-        if self.attempt is not None and not all(self._peers.linked(member) for member in self.attempt.members):
+        attempt = self.attempt
+        if attempt is None:
+            return
+        is_outdated = attempt.proposal is None and self._removals.spares(self._target(now), attempt.members)
+        if is_outdated or not all(self._peers.linked(member) for member in attempt.members):
             self._abandon(now, at_once=True)
 
     def _time_out(self, now: Instant, attempt: ViewAttempt) -> None:

@@ -73,6 +73,7 @@ from corral.cman.recovery_events import (
     StartGroup,
     StopAll,
     Stopped,
+    Suspected,
     ViewActive,
 )
 from corral.cman.recovery_wire import (
@@ -118,6 +119,7 @@ class RecoveryEngine:
         self.configured = configured
         self._timing: Final = timing
         self._state = state
+        self.suspect: NodeId | None = None
         self._table_view = ViewId(0, 0)
         self._table_sequence = 0
         self._last_sequence = 0  # sequence of the newest Begin of this view
@@ -218,10 +220,12 @@ class RecoveryEngine:
             self._send_departure(event.member, "")
         elif isinstance(event, LocalReach):
             self._report(Unreachable(self._view_id(), event.group, event.member, event.peer, event.down))
+        elif isinstance(event, Suspected):
+            self.suspect = event.node
         elif isinstance(event, Fenced):
             self._fenced(event.node)
         elif isinstance(event, Tick) and self._coordinator is not None:
-            self._coordinator.tick(now)
+            self._coordinator.tick(now, self.suspect)
 
     # -- views
 

@@ -129,6 +129,16 @@ class Fenced:
         self.node = node
 
 
+@final
+class Suspected:
+    """The bad links now point to this node, or to none."""
+
+    __slots__ = ("node",)
+
+    def __init__(self, node: NodeId | None) -> None:
+        self.node = node
+
+
 RecoveryEvent = (
     Promised
     | NewView
@@ -138,6 +148,7 @@ RecoveryEvent = (
     | LocalDone
     | LocalReach
     | Fenced
+    | Suspected
     | Received[RecoveryMessage]
     | Tick
 )

@@ -29,6 +29,7 @@ RECOVER_PER_DETECT: Final = 5
 REJOIN_PER_RECOVER: Final = 3  # 30 s by default, which a port of a switch needs with the classic spanning tree
 LULL_MAX: Final = 250 * MILLISECOND  # below the pause between attempts to fence a node, however long `detect` is
 WAIT_MAX: Final = SECOND  # short enough to ask within the pause between attempts to fence a node
+RETURN_MAX: Final = 600 * SECOND
 DISK_MIN: Final = (
     30 * SECOND
 )  # a disk may be busy for others; Linux waits as long before it checks the state of a command
@@ -83,6 +84,12 @@ class Timing:
         self.patience_ns = 2 * detect_ns
         self.wait_ns = min(detect_ns, WAIT_MAX)
         self.disk_ns = max(4 * recover_ns, DISK_MIN)
+        self.shaky_after_ns = 3 * detect_ns // 10
+        self.shaky_for_ns = 3 * recover_ns
+
+    def return_ns(self, exclusions: int) -> Nanoseconds:
+        """The wait of the suspect before it joins, after it was left out so many times."""
+        return min(self.recover_ns << min(exclusions - 1, 16), max(self.recover_ns, RETURN_MAX))
 
     def back_off_ns(self, attempt: int, node: int) -> Nanoseconds:
         """The pause after the `attempt`-th failed agreement in a row. It doubles each time up to `detect`. It differs
@@ -109,6 +116,12 @@ class Timing:
             ("wait", self.wait_ns, "a node that may not join yet asks again after this long"),
             ("patience", self.patience_ns, "a coordinator that proposes nothing for this long is passed over"),
             ("disk", self.disk_ns, "a node whose state disk is silent for this long is left out if there is a quorum"),
+            ("shaky_after", self.shaky_after_ns, "a link whose heartbeats are this late counts against both its ends"),
+            (
+                "shaky_for",
+                self.shaky_for_ns,
+                "it counts for this long; the node with the most such links is the suspect",
+            ),
         ]
 
 

@@ -22,12 +22,13 @@ ANSWERS: Final = 32  # only in a NodeState: it answers a Probe, which version 0.
 CHANGES: Final = 64  # knows the fields of the quorum record from `number` on, and the message Request
 PATIENT: Final = 128  # lets a coordinator wait up to `rejoin` for late members (Capability.LATE_MEMBERS)
 EXPLAINS: Final = 256  # sends and follows the message KeptOut (Capability.KEPT_OUT)
+SUSPECTS: Final = 512  # only in a Heartbeat: reports bad links, and follows the reports (Capability.SUSPECTS)
 
 # Reasons in a Nack, the refusal of a Prepare.
 PROMISED: Final = 1  # a higher epoch, which the Nack carries
 UNWILLING: Final = 2  # leaving or excluded, or the quorum record does not admit a member of the proposal
 UNREACHABLE: Final = 3  # this node has no link to another member of the proposal
-DISPLACING: Final = 4  # the proposal of a newcomer leaves out a healthy member of a quorate view
+DISPLACING: Final = 4  # the proposal leaves out a healthy member of a quorate view
 OUTDATED: Final = 5  # a later incarnation of the proposer is known
 WAIT: Final = 6  # a fence agent works on a node that this proposal would let in
 
@@ -48,10 +49,14 @@ class Heartbeat(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
     up: tuple[NodeId, ...]  # the nodes to which the sender has a link
     accepted: ViewId  # the newest view that the sender has accepted
     installed: ViewId  # the newest view that it has installed
-    flags: int  # the flags of the sender, from WILLING to EXPLAINS
+    flags: int  # the flags of the sender, from WILLING to SUSPECTS
     # the time from the arrival of `ack` to this heartbeat, from which the receiver knows the round-trip time; 0: not
     # measured
     held_us: int = 0
+    silent: tuple[NodeId, ...] = ()  # the nodes whose heartbeats or acknowledgements are late or missing now
+    shaky: tuple[NodeId, ...] = ()  # the nodes whose link was lately silent or lost its session, although they ran
+    was_paused: bool = False  # The sender did not run for a while in the last `detect`, which explains its silence.
+    wait_ms: int = 0  # how much longer the receiver, which is the suspect, should wait before it joins
 
 
 HEARTBEATS: Final[Codec[Heartbeat]] = Codec([Heartbeat])

@@ -14,7 +14,7 @@ import msgspec
 from corral.api.dlm import Cause, ResourceUse, WaitInfo
 from corral.api.gfs import FileUse, FileWait
 from corral.api.images import Inventory
-from corral.base.causes import ClosedPort
+from corral.base.causes import ClosedPort, Label
 from corral.base.errors import ClusterError
 from corral.base.ids import MemberId, NodeId
 from corral.base.words import count
@@ -142,6 +142,23 @@ class OutsidePort(msgspec.Struct, frozen=True):
     address: str
 
 
+class Suspicion(msgspec.Struct, frozen=True):
+    """The node to which the bad links point."""
+
+    node: NodeId
+    peers: list[NodeId]  # the other ends of those links
+    exclusions: int  # how often it was left out as the suspect since its last hour without faults
+    wait_seconds: float  # how much longer it has to wait before it joins
+
+    def sentence(self, label: Label = str) -> str:
+        text = (
+            f"the network of node {label(self.node)} is suspected, because its links to nodes "
+            f"{', '.join(map(label, self.peers))} have failed or stalled"
+        )
+        text += f"; it was left out {count(self.exclusions, 'time')}" if self.exclusions else ""
+        return text + (f", and waits up to {self.wait_seconds:.0f} s before it joins" if self.wait_seconds else "")
+
+
 class MembershipState(msgspec.Struct, frozen=True, kw_only=True):
     """The view of the answering node. `waits_for` is empty when everything runs."""
 
@@ -164,6 +181,7 @@ class MembershipState(msgspec.Struct, frozen=True, kw_only=True):
     config_version: int | None = None  # This is None for a corrald that cannot change while it runs.
     config_coming: int | None = None  # the version that is proposed
     votes: VoteState | None = None  # This is None while the node has no quorum record, and for versions without RELAY.
+    suspect: Suspicion | None = None  # Another cluster's membership and versions without SUSPECTS never name one.
 
 
 class PendingVictim(msgspec.Struct, frozen=True):

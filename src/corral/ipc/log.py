@@ -14,7 +14,8 @@ from corral.base.causes import ClosedPort, FenceOperator, KilledProcess, Label, 
 from corral.base.ids import MemberId, NodeId, ViewId
 from corral.base.packets import LOST, PASS
 from corral.base.time import Instant
-from corral.ipc.answers import Question
+from corral.base.words import count
+from corral.ipc.answers import Question, Suspicion
 
 
 class LogEvent(msgspec.Struct, frozen=True, tag_field="code"):
@@ -162,6 +163,31 @@ class LinkLost(LogEvent, frozen=True, tag="link.down"):
 
     def sentence(self, label: Label = str) -> str:
         return f"link to node {label(self.node)} is down: {self.reason}"
+
+
+class NodeSuspected(LogEvent, frozen=True, tag="link.suspect"):
+    node: NodeId
+    peers: tuple[NodeId, ...]
+
+    def sentence(self, label: Label = str) -> str:
+        return Suspicion(self.node, list(self.peers), 0, 0).sentence(label)
+
+
+class NoSuspect(LogEvent, frozen=True, tag="link.no_suspect"):
+    def sentence(self, label: Label = str) -> str:
+        return "the links point to no node any more"
+
+
+class ReturnDelayed(LogEvent, frozen=True, tag="link.return_delayed"):
+    node: NodeId
+    exclusions: int
+    seconds: float
+
+    def sentence(self, label: Label = str) -> str:
+        return (
+            f"node {label(self.node)} was left out {count(self.exclusions, 'time')} because of its network, and "
+            f"waits up to {self.seconds:.0f} s before it joins"
+        )
 
 
 class NetworkLinkChanged(LogEvent, frozen=True, tag="link.network"):

@@ -9,6 +9,7 @@ from corral.ipc.answers import MembershipState
 REMEDIES: Final[dict[type[causes.WaitCause], str]] = {
     causes.FirstView: "start corrald on the other nodes; `corral cman status` shows why links are down",
     causes.Probation: "wait, because it joins by itself; a link that breaks begins this time again",
+    causes.ReturnDelay: "repair the cable or the switch port of this node; then `corral cman join` on it ends the wait",
     causes.KeptOut: "wait, because it joins by itself; the agent may still switch this node off",
     causes.LateMembers: "wait, or start that node or repair its network; it is fenced if it does not return in time",
     causes.NewVoters: "wait a moment; if it lasts, too few nodes still have their earlier state",

@@ -58,7 +58,7 @@ NOTICES: Final = 20
 NOTICES_NS: Final = 10 * SECOND
 # No other question changes membership or fencing, so a bug in their answers is no reason to end a process.
 CHANGING: Final = frozenset(
-    {"config.change", "config.reset", "fence.ack", "fence.node", "leave", "restart", "status.set"}
+    {"cman.join", "config.change", "config.reset", "fence.ack", "fence.node", "leave", "restart", "status.set"}
 )
 TOPICS: Final = frozenset({"lock", "deadlock"})  # of notices
 

@@ -19,6 +19,7 @@ from corral.cman.events import (
 from corral.cman.recovery_events import (
     NewView,
     Promised,
+    Suspected,
 )
 from corral.cman.recovery_wire import (
     ATTACHMENT_CODEC,
@@ -61,6 +62,7 @@ class Views:
             node.event_log.add(logged.LeaseLost())
         elif isinstance(event, ConnectivityChanged):
             node.claim.consider()
+            node.recovery_driver.feed(Suspected(event.suspect))
         elif isinstance(event, RecordChanged):
             node.network.record_changed()
             node.claim.record_changed()

@@ -106,6 +106,7 @@ def test_the_view_after_another_failure_does_not_wait_for_the_session(failure):
             await cluster.call(5, lambda: node.world.spawn(node.leave(), "leave"))
         await cluster.sim.wait_until(cluster.sim.now + (DETECT if failure == "power" else 0) + 4 * MOMENT)
         assert not cluster.is_linked(), "CMAN-29"
+        await cluster.wait(DETECT)  # A second bad link could show a suspect (CMAN-27).
         assert cluster.nodes[1].view.nodes == (1, 2, 4)
         await cluster.wait(2 * DETECT)
         assert cluster.survivors() == [1, 2, 4]

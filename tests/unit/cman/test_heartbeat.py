@@ -26,7 +26,7 @@ from corral.cman.heartbeat import HeartbeatEngine
 from corral.cman.leaseguard import RUNNING_MAX
 from corral.cman.quorum import first_record
 from corral.cman.timing import Timing, guard_of
-from corral.cman.wire import FORGOTTEN, QUIET, WILLING, Heartbeat
+from corral.cman.wire import FORGOTTEN, QUIET, SUSPECTS, WILLING, Heartbeat
 
 TIMING = Timing(SECOND)
 BEAT = TIMING.heartbeat_ns
@@ -45,6 +45,7 @@ class Bench:
     def __init__(self, *, quiet: bool = False, flags: int = WILLING) -> None:
         self.now = START
         self.counters = {2: 0, 3: 0}
+        self.incarnations = {2: 10, 3: 10}
         self.sent: list[tuple[int, Heartbeat]] = []
         self.echoed: list[tuple[int, int]] = []
         self.events: list[Any] = []
@@ -87,7 +88,7 @@ class Bench:
             "installed": NO_ID,
             "flags": WILLING,
         }
-        self.step(Received(MemberId(node, 10, 0), Heartbeat(**{**fields, **over})))
+        self.step(Received(MemberId(node, self.incarnations[node], 0), Heartbeat(**{**fields, **over})))
 
     def newest(self, node: int) -> Heartbeat:
         return next(message for peer, message in reversed(self.sent) if peer == node)
@@ -430,7 +431,7 @@ def test_flags_travel() -> None:
     bench = Bench()
     bench.step(FlagsChanged(WILLING | FORGOTTEN))
     bench.sleep(BEAT)
-    assert bench.newest(2).flags == WILLING | FORGOTTEN
+    assert bench.newest(2).flags == WILLING | FORGOTTEN | SUSPECTS
 
 
 def test_one_interval_one_heartbeat_to_each_peer() -> None:
@@ -496,3 +497,59 @@ def test_a_longer_lease_does_not_count_from_an_earlier_echo() -> None:
     assert bench.engine.lease_until == until
     bench.converse(BEAT, 2, echo=True)
     assert bench.engine.lease_until > until + 90 * RECORD.lease_ns
+
+
+# --- the reports of bad links ----------------------------------------------------------------------------------------
+
+
+def reports(bench):
+    beat = bench.newest(3)
+    return beat.silent, beat.shaky
+
+
+def silent_for(span):
+    bench = Bench()
+    bench.converse(SECOND, 2, 3)
+    bench.converse(span, 3)
+    return bench
+
+
+def test_a_link_that_returns_from_silence_stays_shaky_for_a_while():
+    assert reports(silent_for(2 * BEAT)) == ((), ())
+    bench = silent_for(4 * BEAT)
+    assert reports(bench) == ((2,), ())
+    bench.converse(TIMING.shaky_for_ns - BEAT, 2, 3)
+    assert reports(bench) == ((), (2,))
+    bench.converse(4 * BEAT, 2, 3)
+    assert reports(bench) == ((), ())
+
+
+def test_a_pause_of_the_peer_leaves_no_mark():
+    bench = silent_for(6 * BEAT)
+    bench.converse(3 * BEAT, 2, 3, was_paused=True)
+    assert reports(bench) == ((), ())
+
+
+def test_a_paused_node_says_so_and_blames_no_link():
+    bench = silent_for(0)
+    bench.now += 6 * BEAT
+    bench.converse(2 * BEAT, 2, 3)
+    assert (bench.newest(2).was_paused, reports(bench)) == (True, ((), ()))
+    bench.converse(SECOND, 2, 3)
+    assert not bench.newest(2).was_paused
+
+
+def test_a_second_session_with_one_incarnation_is_a_mark():
+    bench = silent_for(0)
+    bench.step(PeerDown(MemberId(2, 10, 0), 1, "broken"), PeerUp(MemberId(2, 10, 0), 2))
+    bench.converse(BEAT, 2, 3)
+    assert reports(bench) == ((), (2,))
+
+
+@pytest.mark.parametrize(("flags", "shaky"), [(WILLING, ()), (0, (2,))])
+def test_a_restart_after_silence_is_a_mark_only_after_an_exclusion(flags, shaky):
+    bench = silent_for(2 * SECOND)
+    bench.incarnations[2] = 11
+    bench.step(PeerUp(MemberId(2, 11, 0), 2))
+    bench.converse(3 * BEAT, 2, 3, flags=flags)
+    assert reports(bench) == ((), shaky)

@@ -29,6 +29,7 @@ from corral.cman.recovery_events import (
     StartGroup,
     StopAll,
     Stopped,
+    Suspected,
     ViewActive,
 )
 from corral.cman.recovery_wire import ATTACHMENT_CODEC, Attachment, Begin, Noted, RecoveryState
@@ -481,6 +482,19 @@ def test_of_two_members_without_a_session_the_higher_id_is_evicted_once() -> Non
     assert [line for line in cluster.told() if "evict" in line] == [
         "2 evict 2.1: it and 1.1 of dlm:home could not talk for 2 s; check that the firewalls admit host2:1 and host1:1"
     ]
+
+
+def test_of_two_members_without_a_session_the_one_on_the_suspect_is_evicted() -> None:
+    cluster = active(1, 2)
+    one, two = cluster.join(1, "dlm:home", 1), cluster.join(2, "dlm:home", 1)
+    cluster.step(2, LocalReach(two, "dlm:home", one, down=True))
+    cluster.step(1, LocalReach(one, "dlm:home", two, down=True))
+    cluster.step(1, Suspected(1))
+    cluster.settle()
+    cluster.now = RECOVER
+    cluster.step(1, TICK)
+    cluster.settle()
+    assert [line.partition(":")[0] for line in cluster.told() if "evict" in line] == ["1 evict 1.1"]
 
 
 def test_of_two_members_without_a_session_the_one_with_fewer_peers_is_evicted() -> None:

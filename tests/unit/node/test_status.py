@@ -33,6 +33,7 @@ def status(members, quorate=False, fence=None, names=("node1", "node2", "node3")
                 engine=SimpleNamespace(up=(), round_trip_ns=lambda node: 2_000_000 * (node - 1)),
                 states={},
                 trouble="",
+                suspicion=None,
                 why_down=lambda node: causes.NoConnection(f"node {node} is not there"),
             ),
             membership=SimpleNamespace(

@@ -12,7 +12,7 @@ from corral.base.errors import ClusterError
 from corral.base.ids import NodeId
 from corral.base.words import yes
 from corral.cli import nodenames
-from corral.cli.nodenames import vote_lines
+from corral.cli.nodenames import quorum_lines
 from corral.cli.output import json_option, print_json, print_lines, print_table, tell
 from corral.cli.target import (
     Target,
@@ -85,7 +85,7 @@ def _print_local(found: "LocalStatus") -> None:
         if number not in known:
             print_lines(*waiting_lines(str(LocalNode.of(document["directory"], number).socket)))
     if snapshot is not None:
-        print_lines(*vote_lines(snapshot.membership))
+        print_lines(*quorum_lines(snapshot.membership))
         reported = {node: mounts_in(state) for node, state in snapshot.nodes.items()}
         _print_details(snapshot, {**reported, **found.without_corrald})
 
@@ -147,7 +147,7 @@ def _print_nodes(snapshot: Snapshot) -> None:
             remark = node.why
         rows.append((node.id, node.name, yes(node.member), node.link, nodenames.remark_on(node, remark)))
     print_table(nodenames.summary(here), ("node", "name", "member", "link", ""), rows)
-    print_lines(*nodenames.vote_lines(here))
+    print_lines(*nodenames.quorum_lines(here))
     if here.waits_for:
         print_lines(f"waiting for {here.waits_for}")
     if remedy := remedy_for(here):

@@ -16,7 +16,8 @@ def cause_of_node(node: NodeParts) -> WaitCause | None:
     if links.trouble:
         return causes.ProviderTrouble(links.trouble)
     if (ends := node.agreement.membership.probation_ends) != FOREVER:
-        return causes.Probation(max(0, ends - node.world.now()) / SECOND)
+        kind = causes.ReturnDelay if links.wait_until > max(ends, node.world.now()) else causes.Probation
+        return kind(max(0, max(ends, links.wait_until) - node.world.now()) / SECOND)
     if refusing := node.agreement.membership.kept_out_by():
         return causes.KeptOut(refusing)
     late, left_ns = node.agreement.membership.late_members()

@@ -16,6 +16,7 @@ from corral.base.causes import packed, phrase
 from corral.base.errors import ClusterError
 from corral.base.limits import REASON_MAX
 from corral.base.text import quoted
+from corral.base.time import FOREVER
 from corral.base.version import VERSION
 from corral.ipc import answers
 from corral.ipc.condition import KeptStatus, MountCondition, NodeCondition
@@ -46,6 +47,7 @@ class Answers:
         self._node = node
         self._leave_cluster = leave
         self._table: Final[dict[str, Callable[[Arguments], Any]]] = {
+            "cman.join": self._join,
             "cman.status": self._cman,
             "config.change": lambda arguments: node.changes.change(arguments),
             "config.check": lambda arguments: node.changes.check(arguments),
@@ -227,6 +229,7 @@ class Answers:
             config_version=node.config.version,
             config_coming=None if node.roster.coming is None else node.roster.coming.version,
             votes=None if record is None else vote_state(record, pair_of(node.config), members, quorate=quorate),
+            suspect=links.suspicion,
             nodes=[
                 answers.ConfiguredNode(
                     id=entry.id,
@@ -384,6 +387,11 @@ class Answers:
         entries = self._node.event_log.since(since)
         # Released programs unpack exactly three values.
         return entries if arguments.get("codes") is True else [[each.at, each.kind, each.text] for each in entries]
+
+    def _join(self, _arguments: Arguments) -> None:
+        if self._node.agreement.membership.probation_ends == FOREVER:
+            raise ClusterError(f"this node is not on probation, so there is no wait to end: {self.summary()}")
+        self._node.agreement.join_now()
 
     def _leave(self, _arguments: Arguments) -> Any:
         self._node.world.spawn(self._leave_cluster(), "leave the cluster")

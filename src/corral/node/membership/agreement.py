@@ -7,6 +7,7 @@ from corral.api.cman import PresenceProvider
 from corral.api.comm import PeerDown, PeerUp
 from corral.base.errors import ConfigurationError
 from corral.base.ids import Incarnation, MemberId, NodeId, NodeIncarnation
+from corral.base.time import SECOND
 from corral.base.view import QuorumRecord
 from corral.base.world import Store, World
 from corral.cman.events import (
@@ -22,6 +23,7 @@ from corral.cman.events import (
     FencingNow,
     FlagsChanged,
     Installed,
+    JoinNow,
     KnownElsewhere,
     LeaseExtended,
     LeaseGivenUp,
@@ -34,9 +36,11 @@ from corral.cman.events import (
     Outdated,
     RecordChanged,
     Recovered,
+    ReturnDelayed,
     ServicesStopped,
     StateHangs,
     StopServices,
+    SuspectChanged,
     Urgent,
     ViewWaits,
 )
@@ -200,6 +204,9 @@ class Agreement:
     def expel(self, member: NodeIncarnation) -> None:
         self._agreeing.feed(Expel(member))
 
+    def join_now(self) -> None:
+        self._agreeing.feed(JoinNow())
+
     def state_hangs(self, hangs: bool) -> None:
         self.links.feed(StateHangs(hangs))
 
@@ -230,6 +237,10 @@ class Agreement:
             self._event_log.add(log.LinkGained(event.node))
         elif isinstance(event, LinkDown):
             self._event_log.add(log.LinkLost(event.node, event.reason))
+        elif isinstance(event, SuspectChanged):
+            self._event_log.add(log.NoSuspect() if event.suspect is None else log.NodeSuspected(*event.suspect))
+        elif isinstance(event, ReturnDelayed):
+            self._event_log.add(log.ReturnDelayed(event.node, event.exclusions, event.wait_ns / SECOND))
 
     def _membership_event(self, event: object) -> None:
         if isinstance(event, Accepted | FlagsChanged | LeaseGivenUp | ViewWaits):

@@ -23,6 +23,7 @@ from corral.cman.presence import LeaseEnds, Leaving, PresenceEngine
 from corral.cman.timing import Timing
 from corral.cman.wire import HEARTBEATS, NODE_STATES
 from corral.driver import Driver, each
+from corral.ipc.answers import Suspicion
 from corral.participant.comm import NativeComm
 from corral.wire.frame import PORT_PRESENCE
 
@@ -71,6 +72,13 @@ class Links(Protocol):
     def no_lease(self) -> causes.NoLease:
         """The usual cause for which the lease has lapsed."""
 
+    @property
+    def suspicion(self) -> Suspicion | None: ...
+
+    @property
+    def wait_until(self) -> Instant:
+        """The time until which the members ask this node not to join, because it is the suspect."""
+
     def why_down(self, node: NodeId) -> causes.LinkCause:
         """The cause for which the link to that node is down; a guess if only the network can know."""
 
@@ -99,6 +107,19 @@ class HeartbeatLinks:
         self.gaps: Final = engine.gaps
         self.trouble: Final = ""
         self.no_lease: Final = causes.NoLease()
+
+    @property
+    def suspicion(self) -> Suspicion | None:
+        returns, now = self.engine.returns, self._world.now()
+        if returns.named is None:
+            return None
+        node, peers = returns.named
+        wait_ns = max(0, self.wait_until - now) if node == self.engine.me.node else returns.wait_ns(now, node)
+        return Suspicion(node, list(peers), returns.exclusions(node), wait_ns / SECOND)
+
+    @property
+    def wait_until(self) -> Instant:
+        return self.engine.wait_until
 
     def why_down(self, node: NodeId) -> causes.LinkCause:
         error = self._comm.why_down(node)
@@ -147,6 +168,8 @@ class ProvidedLinks:
         self.states: Mapping[NodeId, str] = {}
         self.gaps: Final = None
         self.no_lease: Final = causes.NoLease(provider.name)
+        self.suspicion: Final = None
+        self.wait_until: Final = 0
 
     @property
     def trouble(self) -> str:

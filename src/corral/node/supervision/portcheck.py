@@ -50,7 +50,8 @@ class _Request(msgspec.Struct, frozen=True):
 
 
 class _Result(NamedTuple):
-    """The result of one test. A member that is in neither list gave no evidence, because it or its node is silent."""
+    """The result of one test. A member that is in neither list gave no evidence, because it or its node is silent,
+    or because the network of one end is suspected."""
 
     reached: list[MemberId]
     closed: list[ClosedPort]
@@ -192,7 +193,7 @@ class PortTests:
 
     async def _test_until_decided(self, joining: _Joining) -> None:
         """Only the time in which a port is certainly closed counts. A silent node leaves the view, and a stalled member
-        is evicted, so the other waits end too."""
+        is evicted, so those waits end too. A join waits for the suspect until that is repaired or left out."""
         world, closed_ns = self._world, 0
         while True:
             while not self._recovery.active:
@@ -265,7 +266,8 @@ class PortTests:
                 result.reached.append(entry.member)
                 self._closed.pop((me, node), None)
                 self._closed.pop((source, me), None)
-        return result._replace(closed=list(dict.fromkeys(result.closed)))
+        closed = (port for port in result.closed if self._recovery.suspect not in (port.source, port.target))
+        return result._replace(closed=list(dict.fromkeys(closed)))
 
     async def _ask_to_connect(self, join: LocalJoin, nodes: Iterable[NodeId]) -> dict[NodeId, answers.Reached | None]:
         """Returns the answers by node. A corrald of a version without PORT_TESTS has None, and a silent one is

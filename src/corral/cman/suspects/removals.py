@@ -1,0 +1,114 @@
+"""Decides who goes when a view would cost a member that still runs (CMAN-27).
+
+The best set of nodes knows only which links are down now, so it drops the other end of the first link that a bad port
+loses. Three rules correct that. Each has a bound, after which the best set decides.
+
+1. The suspect goes instead, if the view without it has a quorum and keeps that member. The suspect itself wants no view
+   then, for up to `recover`.
+2. Otherwise the removal waits for `detect`, in which a second bad link may show the suspect.
+3. A member objects to a proposal that leaves out a member which it hears and wants, for up to `recover`. It believes
+   only the coordinator of its own choice, which alone can know that a member does not answer.
+
+A node that no member of the view hears any more is removed at once.
+"""
+
+from collections.abc import Callable
+from typing import Final, final
+
+from corral.base.ids import NodeId, NodeIncarnation
+from corral.base.time import FOREVER, Instant
+from corral.cman.agreement import voters
+from corral.cman.member import LocalMember
+from corral.cman.peers import Peers
+from corral.cman.suspects.find import all_report, heard_well
+from corral.cman.target import WantedView, is_well
+from corral.cman.timing import Timing
+
+
+@final
+class Removals:
+    def __init__(self, local: LocalMember, peers: Peers, timing: Timing) -> None:
+        self._local: Final = local
+        self._peers: Final = peers
+        self._timing: Final = timing
+        self._costly_since: Instant = FOREVER  # The best view has cost a running member since then.
+        self._objects_since: Instant = FOREVER
+        self._objected_at: Instant = 0
+
+    def installed(self) -> None:
+        self._costly_since = self._objects_since = FOREVER
+
+    def choose(self, now: Instant, best_without: Callable[[set[NodeId]], WantedView | None]) -> WantedView | None:
+        """Decides rule 1. `best_without(nodes)` returns the best view without those nodes."""
+        stalled = {node for node, until in self._peers.stalled.items() if until > now}
+        best = best_without(stalled)
+        lost = self._lost(best)
+        self._costly_since = min(self._costly_since, now) if lost else FOREVER
+        suspect = self._peers.suspect
+        if best is None or not lost or suspect is None or all(member.node != suspect for member in best.members):
+            return best
+        if suspect == self._local.me.node:
+            return None if now < self.abstains_until and self._others_are_quorum() else best
+        other = best_without(stalled | {suspect})
+        return other if other is not None and other.quorate and lost.intersection(other.members) else best
+
+    @property
+    def abstains_until(self) -> Instant:
+        """Returns the time at which the suspect wants a view again."""
+        return min(self._costly_since + self._timing.recover_ns, FOREVER)
+
+    def earliest(self, target: WantedView) -> Instant:
+        """Returns the time before which no attempt for this view may begin, by rule 2. A member that has failed to
+        answer has had that time already."""
+        peers, mine = self._peers, self._peers.rows[self._local.me.node]
+        for node in (member.node for member in self._lost(target)):
+            refuses = node not in mine.up | mine.silent  # Its corrald has ended, and the others will soon know.
+            if node != peers.suspect and not refuses and peers.stalled.get(node, 0) <= self._costly_since:
+                return self._costly_since + self._timing.detect_ns
+        return 0
+
+    def objects(
+        self, now: Instant, own: WantedView | None, proposer: NodeIncarnation, members: tuple[NodeIncarnation, ...]
+    ) -> bool:
+        """Decides rule 3 for a proposal of these members. `own` is the view that this node wants."""
+        newest = self._local.newest
+        if own is None or newest is None or not self.spares(own, members):
+            return False
+        if proposer.node == own.coordinator != self._peers.suspect and proposer in newest.members:
+            return False
+        if now > self._objected_at + self._timing.recover_ns:
+            self._objects_since = FOREVER
+        self._objects_since, self._objected_at = min(self._objects_since, now), now
+        return now < self._objects_since + self._timing.recover_ns
+
+    def spares(self, own: WantedView | None, members: tuple[NodeIncarnation, ...]) -> bool:
+        """Returns whether the view that this node wants keeps a member that it hears well, and `members` do not."""
+        newest, peers = self._local.newest, self._peers
+        if own is None or not own.quorate or newest is None or not all_report(peers.rows):
+            return False
+        missed = {member.node for member in set(own.members).intersection(newest.members).difference(members)}
+        return bool(missed - peers.rows[self._local.me.node].silent - {peers.suspect})
+
+    def _lost(self, target: WantedView | None) -> set[NodeIncarnation]:
+        """Returns the members that this view hears well, and leaves out only for links or missing answers."""
+        newest, peers = self._local.newest, self._peers
+        if target is None or newest is None:
+            return set()
+        lost = set(newest.members).difference(target.members)
+        if not lost or not all_report(peers.rows):
+            return set()
+        heard = heard_well(peers.rows, (member.node for member in target.members))
+        return {
+            member
+            for member in lost
+            if member.node in heard
+            and not peers.must_go(member)
+            and (member.node not in peers.rows or is_well(peers.rows, member))
+        }
+
+    def _others_are_quorum(self) -> bool:
+        local, rows = self._local, self._peers.rows
+        record, heard = local.standing, heard_well(rows, rows) - {local.me.node}
+        assert local.newest is not None
+        flags = {node: rows[node].flags if node in rows else 0 for node in heard.intersection(local.newest.nodes)}
+        return record is not None and record.quorate(voters(flags))

@@ -1,0 +1,81 @@
+"""The suspect that operators see, and its growing wait before a return (CMAN-28).
+
+For a moment, each node that crashes or returns has the most bad links. So a node is *named* only after it has been the
+suspect for `detect`, and stays named for `recover` after that, which bridges the gaps of a link that flaps.
+
+Every member counts for itself, in memory, and sends the remaining wait in its heartbeats to that node. The node then
+stays on probation, so all members agree that it cannot be chosen.
+"""
+
+from collections.abc import Iterable
+from typing import Final, final
+
+from corral.base.ids import NodeId
+from corral.base.time import SECOND, Instant, Nanoseconds
+from corral.base.view import View
+from corral.cman.events import ReturnDelayed, Suspect, SuspectChanged
+from corral.cman.timing import Timing
+
+FORGET_NS: Final = 3600 * SECOND
+
+
+@final
+class _Record:
+    def __init__(self) -> None:
+        self.suspected_at: Instant = 0  # the last time
+        self.exclusions = 0
+        self.waits_until: Instant = 0
+
+
+@final
+class Returns:
+    def __init__(self, timing: Timing) -> None:
+        self.named: Suspect | None = None
+        self._timing: Final = timing
+        self._candidate: NodeId | None = None
+        self._candidate_since: Instant = 0
+        self._members: frozenset[NodeId] = frozenset()  # of the last quorate view
+        self._uncounted: set[NodeId] = set()  # A view has left these out against their will.
+        self._records: Final[dict[NodeId, _Record]] = {}
+
+    def installed(self, view: View, left: Iterable[NodeId], willing: Iterable[NodeId]) -> None:
+        """`willing` are the linked nodes that want to be members. One that fails to join stops the others too."""
+        if view.quorate:
+            self._uncounted.update(self._members, willing)
+            self._uncounted.difference_update(view.nodes, left)
+            self._members = frozenset(view.nodes)
+
+    def look(self, now: Instant, suspect: Suspect | None) -> list[SuspectChanged | ReturnDelayed]:
+        """Takes the present suspect, before each heartbeat."""
+        before, node = self.named, None if suspect is None else suspect.node
+        if node != self._candidate:
+            self._candidate, self._candidate_since = node, now
+        delays: list[ReturnDelayed] = []
+        if suspect is not None and now >= self._candidate_since + self._timing.detect_ns:
+            self.named = suspect
+            delays = self._count(now, suspect.node)
+        elif before is not None and now >= self._records[before.node].suspected_at + self._timing.recover_ns:
+            self.named = None
+        is_same = (before and before.node) == (self.named and self.named.node)
+        return [*delays] if is_same else [SuspectChanged(self.named), *delays]
+
+    def exclusions(self, node: NodeId) -> int:
+        return self._records[node].exclusions if node in self._records else 0
+
+    def wait_ns(self, now: Instant, node: NodeId) -> Nanoseconds:
+        if self.named is None or self.named.node != node or node in self._members:
+            return 0
+        return max(0, self._records[node].waits_until - now)
+
+    def _count(self, now: Instant, node: NodeId) -> list[ReturnDelayed]:
+        record = self._records.get(node)
+        if record is None or now >= record.suspected_at + FORGET_NS:
+            record = self._records[node] = _Record()
+        record.suspected_at = now
+        if node not in self._uncounted:
+            return []
+        self._uncounted.remove(node)
+        record.exclusions += 1
+        wait_ns = self._timing.return_ns(record.exclusions)
+        record.waits_until = now + wait_ns
+        return [ReturnDelayed(node, record.exclusions, wait_ns)]

@@ -1,0 +1,221 @@
+"""Whole nodes with the default timers, of which one has a bad network port (CMAN-27).
+
+    make sim BODY=cables SEED=n          3, 5 or 8 nodes with locks
+    make sim BODY=cables.files SEED=n    3 or 5 nodes with a filesystem
+    make sim BODY=cables.large SEED=n    32 nodes with locks
+
+The port loses packets, flaps, delays them, drops the large ones, or reaches only some nodes. Meanwhile another node may
+join, restart or lose its power, if the rest is still a quorum without the bad one.
+"""
+
+from collections import Counter
+
+import msgspec
+
+from corral.base.time import MILLISECOND, SECOND
+from corral.config.fence import reservation_fencing
+from tests.simulator.links import Cut, Delay, Loss, Narrow
+from tests.support.mounts import files
+from tests.support.nodes import keyed
+from tests.support.nodes.nodes import Violation
+
+DETECT = 2 * SECOND
+RECOVER = 10 * SECOND
+FAULT_SECONDS = 70
+LOOK_NS = 250 * MILLISECOND
+
+
+class Cabled:
+    """A cluster that fences by reservations, so that the bad node returns soon. It checks CMAN-27 for `healthy`."""
+
+    def __init__(self, *arguments, **options):
+        self.healthy = {}  # node -> the process of its worker
+        self.spared = set()  # the incarnations of these nodes, and of one that restarts
+        self.served_at = {}
+        self.longest_stop = self.longest_wait = 0
+        super().__init__(*arguments, **options)
+        self.config = msgspec.structs.replace(self.config, detect_ns=DETECT, recover_ns=RECOVER)
+
+    def fence_config(self):
+        return reservation_fencing(self.numbers, self.lun.name)
+
+    def machine(self, number):
+        return self.sim.machines[f"n{number}"]
+
+    def protect(self, numbers):
+        self.healthy = {number: self.machine(number).running("worker") for number in numbers}
+        self.spared |= {self.node(number).me for number in numbers}
+        self.served_at = dict.fromkeys(numbers, self.sim.now)
+
+    async def wait(self, seconds):
+        until = self.sim.now + int(seconds * SECOND)
+        while self.sim.now < until:
+            await self.keep_running(min(until, self.sim.now + LOOK_NS))
+            self.check()
+
+    async def until(self, is_reached, seconds, what):
+        deadline = self.sim.now + seconds * SECOND
+        while not is_reached():
+            if self.sim.now > deadline:
+                states = {number: node.answers.summary() for number, node in self.oracle.living().items()}
+                raise Violation(f"SIM-4 {what} within {seconds} s: {states}")
+            await self.wait(0.25)
+
+    def check(self):
+        if lost := sorted(self.spared & self.oracle.fenced):
+            raise Violation(f"CMAN-27 the healthy node {lost[0].node} was fenced")
+        now = self.sim.now
+        for number, worker in self.healthy.items():
+            node = self.oracle.nodes[number]
+            if not worker.alive or node.me not in self.spared or node.ended.done():
+                raise Violation(f"CMAN-27 the healthy node {number} has lost its participant")
+            if node.active and node.world.now() < node.lease_until():
+                self.served_at[number] = now
+            self.longest_stop = max(self.longest_stop, now - self.served_at[number])
+            if self.longest_stop > 3 * RECOVER:
+                raise Violation(f"CMAN-27 the healthy node {number} has not served for three times `recover`")
+            self.longest_wait = max(self.longest_wait, now - self.oracle.last_act.get(number, now))
+
+    def works(self):
+        acts = self.oracle.last_act
+        return self.settled() and all(acts.get(number, 0) > self.sim.now - 4 * SECOND for number in self.numbers)
+
+
+class CabledLocks(Cabled, keyed.KeyedLocks):
+    pause_ns = SECOND
+
+
+class CabledFiles(Cabled, keyed.KeyedFiles):
+    think_ns = 2 * SECOND
+
+
+class Port:
+    """The port of one node. Each fault is a coroutine that goes on until it is cancelled."""
+
+    def __init__(self, cluster, number):
+        self.sim, self.rng = cluster.sim, cluster.sim.rng
+        self.name = f"n{number}"
+        self.others = [f"n{other}" for other in cluster.numbers if other != number]
+        self.laid = []
+
+    def lay(self, rule, others=None, ways=("in", "out", "both", "both")):
+        way, others = self.rng.choice(ways), others or self.others
+        sides = (others, [self.name]) if way == "in" else ([self.name], others)
+        laid = self.sim.network.lay(rule, *sides, both=way == "both")
+        self.sim.note(f"fault of {self.name}: {type(rule).__name__} {vars(rule)}, {way}, with {' '.join(others)}")
+        self.laid += laid
+        return laid
+
+    def repair(self):
+        self.sim.network.heal(self.laid)
+
+    async def pause(self, low, high):
+        await self.sim.wait_until(self.sim.now + int(self.rng.uniform(low, high) * SECOND))
+
+    async def loses(self):
+        self.lay(Loss(self.rng.choice((0.1, 0.2, 0.3, 0.3, 0.5, 0.7))))
+
+    async def flaps(self):
+        down = self.rng.choice(((1.6, 2.0), (1.6, 2.0), (0.2, 3.0), (2.0, 8.0)))
+        up = self.rng.choice(((0.1, 2.0), (2.0, 8.0), (12.0, 16.0)))
+        while True:
+            cut = self.lay(Cut())
+            await self.pause(*down)
+            self.sim.network.heal(cut)
+            await self.pause(*up)
+
+    async def delays(self):
+        high = self.rng.choice((300, 1000, 2000, 4000)) * MILLISECOND
+        self.lay(Delay(self.rng.choice((0, high // 2)), high))
+
+    async def drops_large_packets(self):
+        self.lay(Narrow(1400))
+
+    async def flaps_and_drops_large_packets(self):
+        await self.drops_large_packets()
+        await self.flaps()
+
+    async def reaches_some(self, lasting):
+        """Cuts the links to two of the `lasting` nodes within `detect`, and perhaps more links later."""
+        first, second = self.rng.sample([f"n{number}" for number in lasting], 2)
+        self.lay(Cut(), [first])
+        await self.pause(0, self.rng.choice((0, 0.95 * DETECT / SECOND)))
+        self.lay(Cut(), [second])
+        for other in self.rng.sample(self.others, self.rng.randrange(len(self.others) // 2)):
+            await self.pause(0, 3)
+            self.lay(Cut(), [other])
+
+
+FAULTS = ("loses", "loses", "flaps", "flaps", "delays", "drops_large_packets", "flaps_and_drops_large_packets")
+
+
+async def disturb(cluster, event, number):
+    """Something that happens to another node while the port is bad."""
+    machine = cluster.machine(number)
+    cluster.sim.note(f"fault of n{number}: it {event}")
+    if event == "joins":
+        machine.boot()
+    elif event == "restarts":
+        node = cluster.node(number)
+        cluster.spared.add(node.me)
+        node.world.spawn(node.departure.leave(restarts=True), "restart")
+    elif event == "fails":
+        machine.power_cut()
+        await cluster.sim.wait_until(cluster.sim.now + cluster.sim.rng.randrange(20 * SECOND))
+        machine.boot()
+
+
+async def play(cluster):
+    """Returns the counts of the run, when the port is repaired and all nodes work again."""
+    sim, rng, numbers = cluster.sim, cluster.sim.rng, cluster.numbers
+    await cluster.until(cluster.works, 60, "the cluster did not form")
+    bad = rng.choice((1, 1, 2, rng.choice(numbers)))
+    event = rng.choice(("", "joins", "restarts", "fails")) if len(numbers) > 4 else ""
+    other = rng.choice([each for each in (1, 2, rng.choice(numbers)) if each != bad]) if event else 0
+    healthy = [number for number in numbers if number not in (bad, other)]
+    cluster.protect(healthy)
+    if event == "joins":
+        cluster.machine(other).power_cut()
+        await cluster.wait(5)
+    await cluster.wait(2 * rng.random())
+    port, kind = Port(cluster, bad), rng.choice((*FAULTS, "reaches_some", "reaches_some"))
+    fault = port.reaches_some(healthy) if kind == "reaches_some" else getattr(port, kind)()
+    tasks = [sim.loop.create_task(fault)]
+    await cluster.wait(rng.uniform(0, rng.choice((0.3, 3, 30))))
+    if event:
+        tasks.append(sim.loop.create_task(disturb(cluster, event, other)))
+    await cluster.wait(FAULT_SECONDS)
+    for task in tasks:
+        if not task.cancel():
+            task.result()
+    port.repair()
+    await cluster.until(cluster.works, 12 * RECOVER // SECOND, "the nodes do not work again after the repair")
+    counts = Counter({kind: 1, f"another node {event or 'stays'}": 1})
+    counts["fencings of the bad node"] = sum(each.node == bad for each in cluster.oracle.fenced)
+    counts["a healthy node stops for over `recover`"] = int(cluster.longest_stop > RECOVER)
+    counts["a healthy node waits for over three times `recover`"] = int(cluster.longest_wait > 3 * RECOVER)
+    return {"operations": cluster.oracle.operations, "faults": len(port.laid) + bool(event), "counts": counts}
+
+
+def with_locks(sim, count):
+    sim.disk(files.DEVICE, files.SIZE)
+    return CabledLocks(sim, count, luns=[keyed.make_lun(sim)])
+
+
+async def locks(sim):
+    return await play(with_locks(sim, sim.rng.choice((3, 3, 5, 5, 5, 8))))
+
+
+async def large(sim):
+    return await play(with_locks(sim, 32))
+
+
+async def shared(sim):
+    sim.disk(files.DEVICE, files.SIZE)
+    await files.prepare(sim, sim.machine(99, hosts=("outside",)).attach("administrator").world)
+    cluster = CabledFiles(sim, sim.rng.choice((3, 5)), luns=[keyed.make_lun(sim)])
+    result = await play(cluster)
+    world = await files.blackout(sim)
+    cluster.lun.keys.lose()  # so that the administrator can write
+    await files.final_check(sim, world, cluster.acknowledged)
+    return result | {"operations": cluster.acknowledged.operations}

@@ -1,0 +1,313 @@
+"""The removals for bad links (CMAN-27), and the return of the suspect (CMAN-28). `cables.py` has the simulation."""
+
+import pytest
+
+from corral.base.ids import NodeIncarnation, ViewId
+from corral.base.time import SECOND
+from corral.base.view import View
+from corral.cman.events import ConnectivityChanged, JoinNow, ReturnDelayed, Row, Suspect, SuspectChanged
+from corral.cman.member import LocalMember
+from corral.cman.proposer import Proposer
+from corral.cman.suspects.find import suspect_of
+from corral.cman.suspects.removals import Removals
+from corral.cman.suspects.returns import FORGET_NS, Returns
+from corral.cman.timing import RETURN_MAX, Timing
+from corral.cman.wire import SUSPECTS, Nack, Prepare
+from tests.support.plants.beside import caught_by
+from tests.support.plants.source import rewrite
+from tests.unit.cman.bench import TIMING, Bench
+
+DETECT, RECOVER = TIMING.detect_ns, TIMING.recover_ns
+
+# --- the reports -----------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("shaky", "absent", "suspect"),
+    [
+        ({1: [2]}, [], None),
+        ({1: [2], 2: [1]}, [], None),
+        ({1: [2, 3]}, [], Suspect(1, (2, 3))),
+        ({2: [1], 3: [1]}, [], Suspect(1, (2, 3))),
+        ({1: [2, 3, 4], 2: [3]}, [], Suspect(1, (2, 3, 4))),
+        ({1: [3, 4, 5], 2: [3, 4, 5]}, [], None),
+        ({1: [5], 2: [5], 3: [5]}, [5], None),
+        ({1: [2, 3, 5], 2: [5], 3: [5], 4: [5]}, [5], Suspect(1, (2, 3))),
+    ],
+)
+def test_the_suspect_has_two_bad_links_and_more_than_any_other(shaky, absent, suspect):
+    nodes = frozenset(range(1, 6)).difference(absent)
+    rows = {node: Row(10, nodes - {node}, SUSPECTS, shaky=frozenset(shaky.get(node, ()))) for node in nodes}
+    assert suspect_of(rows) == suspect
+    assert suspect_of(rows | {4: rows[4]._replace(flags=0)}) is None
+
+
+# --- the choice ------------------------------------------------------------------------------------------------------
+
+
+class Cables(Bench):
+    """A link that is cut is silent at both ends. `delayed` has the nodes that the others ask to wait."""
+
+    def __init__(self, nodes=5, old=()):
+        super().__init__(nodes)
+        self.old, self.silent, self.delayed = old, set(), set()
+
+    def row(self, node):
+        row = super().row(node)
+        silent = frozenset(other for pair in self.silent if node in pair for other in pair) - {node}
+        return row if node in self.old else row._replace(flags=row.flags | SUSPECTS, silent=silent)
+
+    def tell_links(self):
+        for node in sorted(self.engines):
+            mine, delays = self.row(node), node in self.delayed
+            rows = {node: mine, **{other: self.row(other)._replace(delays=delays) for other in sorted(mine.up)}}
+            suspect = suspect_of(rows)
+            self.step(node, ConnectivityChanged(rows, suspect and suspect.node))
+
+    def fall_silent(self, *pairs):
+        self.silent.update(pairs)
+        self.tell_links()
+
+    def cut(self, *pairs):
+        self.silent.update(pairs)
+        self.unlink(*pairs)
+
+    def mend(self, *pairs):
+        self.silent.difference_update(pairs)
+        self.links.update(pairs, (pair[::-1] for pair in pairs))
+        self.tell_links()
+
+    def members(self, node):
+        return None if self[node].stopped else self[node].view.nodes
+
+
+@pytest.mark.parametrize("nodes", [3, 5])
+@pytest.mark.parametrize("bad", [1, 2])
+def test_the_node_with_a_second_silent_link_goes_at_once(nodes, bad):
+    bench = Cables(nodes).whole()
+    bench.fall_silent((bad, 3 - bad))
+    bench.cut((bad, 3))
+    bench.sleep(0)
+    assert bench.members(3) == tuple(node for node in bench.nodes if node != bad)
+
+
+def test_a_removal_waits_for_a_second_bad_link():
+    bench = Cables().whole()
+    bench.cut((1, 3))
+    bench.sleep(DETECT - 1)
+    bench.cut((1, 4))
+    bench.sleep(RECOVER)
+    assert bench.members(3) == (2, 3, 4, 5)
+
+
+@caught_by("CMAN-27", test_a_removal_waits_for_a_second_bad_link)
+def test_plant_the_first_lost_link_decides(patch):
+    patch.setattr(Removals, "earliest", lambda self, target: 0)
+
+
+def test_a_single_bad_link_costs_one_of_its_ends_after_detect():
+    bench = Cables().whole()
+    bench.cut((1, 3))
+    bench.sleep(DETECT)
+    assert bench.members(2) == (1, 2, 4, 5)
+
+
+def test_a_single_link_that_returns_in_time_costs_nothing():
+    bench = Cables().whole()
+    before = bench[1].view
+    bench.cut((1, 3))
+    bench.sleep(DETECT - 1)
+    bench.mend((1, 3))
+    bench.sleep(RECOVER)
+    assert (bench[1].view, bench.members(3)) == (before, bench.nodes)
+
+
+@pytest.mark.parametrize("lost", [(5,), (4, 5), (1, 2)])
+def test_the_failure_of_a_host_or_a_switch_is_handled_at_once(lost):
+    bench = Cables().whole()
+    rest = tuple(node for node in bench.nodes if node not in lost)
+    pairs = [(one, other) for one in rest for other in lost]
+    bench.fall_silent(*pairs)
+    for pair in pairs:
+        bench.cut(pair)
+    bench.sleep(0)
+    assert bench.members(3) == rest
+
+
+def test_the_suspect_stays_if_the_others_are_no_quorum_without_it():
+    bench = Cables().whole()
+    bench.kill(5)
+    bench.sleep()
+    bench.cut((2, 3))
+    bench.fall_silent((1, 2), (1, 4), (1, 3))
+    bench.sleep(RECOVER + DETECT)
+    assert bench.members(4) == (1, 2, 4)
+
+
+def test_beside_an_earlier_version_the_first_lost_link_decides():
+    bench = Cables(old=(5,)).whole()
+    bench.fall_silent((1, 2))
+    bench.cut((1, 3))
+    bench.sleep(0)
+    assert bench.members(2) == (1, 2, 4, 5)
+
+
+def test_an_attempt_ends_when_the_member_that_it_leaves_out_is_back():
+    bench = Cables(3).whole()
+    bench.cut((1, 3))
+    bench.sleep(DETECT - 1)
+    bench.now += 1
+    bench.tell_links()
+    assert bench.sent(1, Prepare)
+    bench.mend((1, 3))
+    bench.sleep(RECOVER)
+    assert bench.members(3) == (1, 2, 3)
+
+
+@pytest.mark.parametrize("old", [(), (5,)])
+def test_a_newcomer_that_does_not_answer_does_not_cost_the_coordinator(old):
+    bench = Cables(old=old)
+    bench.start(1, 3, 4, 5)
+    bench.link_all()
+    bench.sleep(2 * DETECT)
+    bench.start(2)
+    bench.link_all()
+    bench.deaf.add(2)
+    bench.sleep(4 * RECOVER)
+    assert bench[3].view.nodes == (1, 3, 4, 5)
+
+
+@caught_by("CMAN-27", lambda: test_a_newcomer_that_does_not_answer_does_not_cost_the_coordinator((5,)))
+def test_plant_a_coordinator_is_passed_over_for_a_newcomer(patch):
+    patch.setattr(Proposer, "_only_grows", lambda self, target: False)
+
+
+WITHOUT_1 = Prepare(7, tuple(NodeIncarnation(node, 10) for node in (2, 3, 4, 5)))
+
+
+def test_a_member_objects_to_the_removal_of_one_that_it_hears_for_up_to_recover():
+    bench = Cables().whole()
+    for _ in range(RECOVER // DETECT):
+        bench.receive(3, 2, WITHOUT_1)
+        bench.sleep(DETECT)
+        assert bench[3].state.promised.epoch == 1
+    bench.receive(3, 2, WITHOUT_1)
+    assert bench[3].stopped
+
+
+@caught_by("CMAN-27", test_a_member_objects_to_the_removal_of_one_that_it_hears_for_up_to_recover)
+def test_plant_members_have_no_opinion(patch):
+    patch.setattr(Removals, "objects", lambda *_: False)
+
+
+def test_a_proposal_that_overtakes_its_reason_is_not_refused():
+    bench = Cables().whole()
+    bench.receive(3, 2, WITHOUT_1)
+    assert not bench[3].stopped
+    bench.unlink((1, 3))
+    assert (bench[3].state.promised, bench.sent(3, Nack)) == (ViewId(7, 2), [])
+
+
+# --- the return ------------------------------------------------------------------------------------------------------
+
+
+def delayed():
+    bench = Cables(3)
+    bench.start(1, 2)
+    bench.link_all()
+    bench.sleep(2 * DETECT)
+    bench.delayed.add(3)
+    bench.start(3)
+    bench.link_all()
+    bench.sleep(4 * RECOVER)
+    assert bench.members(1) == (1, 2)
+    return bench
+
+
+def test_the_suspect_joins_when_no_member_asks_it_to_wait():
+    bench = delayed()
+    bench.delayed.clear()
+    bench.tell_links()
+    bench.sleep()
+    assert bench.members(1) == (1, 2, 3)
+
+
+def test_an_operator_ends_the_wait():
+    bench = delayed()
+    bench.step(3, JoinNow())
+    bench.sleep()
+    assert bench.members(1) == (1, 2, 3)
+
+
+def test_the_suspect_does_not_wait_when_the_quorum_needs_it():
+    bench = delayed()
+    bench.kill(2)
+    bench.sleep(2 * DETECT)
+    assert bench.members(1) == (1, 3)
+
+
+@caught_by("CMAN-28", test_the_suspect_does_not_wait_when_the_quorum_needs_it)
+def test_plant_the_suspect_waits_although_it_is_needed(patch):
+    patch.setattr(LocalMember, "_is_needed", lambda self, rows: False)
+
+
+def test_a_member_ignores_a_request_to_wait():
+    bench = Cables(3).whole()
+    bench.delayed.add(3)
+    bench.tell_links()
+    bench.sleep(RECOVER)
+    assert bench.members(1) == (1, 2, 3)
+
+
+BAD = Suspect(3, (1, 2))
+
+
+class Counting:
+    def __init__(self):
+        self.now, self.returns = 0, Returns(Timing(2 * SECOND))
+
+    def view(self, *nodes, left=(), willing=()):
+        self.returns.installed(View(ViewId(1, 1), tuple(NodeIncarnation(n, 10) for n in nodes), True), left, willing)
+
+    def look(self, seconds, suspect=BAD):
+        """Returns the events of that time."""
+        events = []
+        for _ in range(seconds):
+            events += self.returns.look(self.now, suspect)
+            self.now += SECOND
+        return events
+
+    def exclusion(self):
+        self.view(1, 2, 3)
+        self.view(1, 2)
+        return self.look(3)[-1].wait_ns // SECOND
+
+
+def test_each_exclusion_doubles_the_wait_until_an_hour_has_been_clean():
+    counting = Counting()
+    assert [counting.exclusion() for _ in range(8)] == [10, 20, 40, 80, 160, 320, RETURN_MAX // SECOND, 600]
+    assert [counting.returns.wait_ns(counting.now, node) // SECOND for node in (2, 3)] == [0, 597]
+    assert counting.look(11, None) == [SuspectChanged(None)]
+    assert counting.returns.wait_ns(counting.now, 3) == 0
+    assert counting.exclusion() == 600
+    counting.look(1, None)
+    counting.now += FORGET_NS
+    assert counting.exclusion() == 10
+
+
+@caught_by("CMAN-28", test_each_exclusion_doubles_the_wait_until_an_hour_has_been_clean)
+def test_plant_a_repaired_node_waits_on(patch):
+    rewrite(patch, Returns, "wait_ns", "self.named is None or self.named.node != node", "node not in self._records")
+
+
+def test_a_crash_and_a_leave_do_not_count_but_a_failed_join_does():
+    counting = Counting()
+    counting.view(1, 2, 3)
+    assert counting.look(2) + counting.look(9, None) == []
+    counting.view(1, 2)
+    assert counting.look(1) + counting.look(9, None) == []
+    counting.view(1, 2, 3)
+    counting.view(1, 2, left=[3])
+    assert counting.look(9) == [SuspectChanged(BAD)]
+    counting.view(1, 2, willing=[2, 3])
+    assert counting.look(9) == [ReturnDelayed(3, 1, 10 * SECOND)]
