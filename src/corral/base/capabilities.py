@@ -58,6 +58,7 @@ class Capability(Enum):
     GUEST_RULES = "0.4.0", "rules, checks and snapshots of protected guests", "`Host.version` of their service"
     NIGHTLY_TRIM = "0.4.0", "the nightly trim", "its ioctl, and `MountCondition.trim` is not None"
     DIFFERENCES = "0.4.0", "`corral gfs diff`", "its ioctl"
+    FENCED_JOINS = "0.5.0", "a host that was fenced in a failed join starts again", "nothing, so its fence is voided"
     SUSPECTS = "0.5.0", "a bad network port costs only its own host", "the flag SUSPECTS"
     OUTLAST = "0.5.0", "heartbeats go on while TCP connects again", "the feature bit FEATURE_OUTLAST"
     BAD_LINKS = "0.5.0", "warnings for a link that loses packets or drops large ones", "the feature bit FEATURE_PROBES"

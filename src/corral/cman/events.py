@@ -4,7 +4,8 @@ HeartbeatEngine  in:  PeerUp, PeerDown (api.comm), Received, Accepted, Installed
                       StateHangs, ViewWaits, TICK
                  out: LinkUp, LinkDown, ConnectivityChanged, LeaseExtended, LeaseLapsed, SuspectChanged, ReturnDelayed
 MembershipEngine in:  PeerUp, PeerDown, Received, ConnectivityChanged, Attach, Active, Recovered, Leave,
-                      ServicesStopped, KnownElsewhere, FencingNow, Expel, OtherFenced, Change, JoinNow, TICK
+                      ServicesStopped, KnownElsewhere, FencingNow, Expel, OtherFenced, Change, JoinNow, KeyRemoved,
+                      TICK
                  out: StopServices, Accepted, Installed, RecordChanged, FlagsChanged, Excluded, Outdated, Left,
                       CleanlyStopped, ExpelFailed, ViewWaits
 The owner of the engines passes ConnectivityChanged to the MembershipEngine, and Accepted, Installed, RecordChanged,
@@ -59,6 +60,10 @@ class ReturnDelayed(NamedTuple):
     node: NodeId
     exclusions: int
     wait_ns: Nanoseconds
+
+
+class KeyRemoved(NamedTuple):
+    """A disk shows that the others have fenced this incarnation, which ends now."""
 
 
 class JoinNow(NamedTuple):
@@ -283,5 +288,6 @@ MembershipEvent = (
     | OtherFenced
     | Change
     | JoinNow
+    | KeyRemoved
     | Tick
 )

@@ -242,7 +242,7 @@ class HeartbeatEngine:
                 return
             # The newest session is valid, even if a lost state directory has made the incarnation fall.
             self._link_down(link, "it has restarted")
-            self._bad.restarted(peer.node)
+            self._bad.restarted(peer.node, was_paused=link.was_paused)
         self._links[peer.node] = HeartbeatLink(peer, session)
         self._beat_soon(now)
 

@@ -5,6 +5,7 @@ the other role, and uses this role for the coordinator's own promise and accepta
 node and the invariants.
 """
 
+from collections.abc import Iterable
 from typing import Final, final
 
 from corral.api.comm import PeerUp
@@ -28,6 +29,7 @@ from corral.cman.events import (
     StopServices,
 )
 from corral.cman.keptout import KeptOutNodes
+from corral.cman.openpromises import OpenPromises
 from corral.cman.peers import Peers
 from corral.cman.state import State
 from corral.cman.target import is_well, target_of
@@ -100,6 +102,7 @@ class LocalMember:
         self._stateful: Final = stateful or state.record is None  # a lost memory included the list of participants
         self._pending: Propose | None = None  # the newest proposal accepted in this incarnation
         self._first_epoch = EPOCH_MAX  # of the first promise of this incarnation
+        self._open_promises: Final = OpenPromises(me)
         self._held_elsewhere = NO_VIEW  # a quorate view that a peer has accepted, whose record was not newer than ours
         self._promised_members: tuple[NodeIncarnation, ...] = ()
         self._attachment = b""
@@ -317,6 +320,7 @@ class LocalMember:
             return  # meant for an earlier incarnation
         if not objects:
             self._peers.stalled.pop(peer.node, None)
+        self.check_entry(())
         reason = self._refusal(prepare, proposer) or (DISPLACING if objects else 0)
         if reason == OUTDATED or (reason == UNWILLING and self.willing):
             self.send_status(peer.node)
@@ -327,6 +331,9 @@ class LocalMember:
             return
         self.progress_at = now
         self.promise(ViewId(prepare.epoch, peer.node), members)
+        record = self.standing
+        if record is None or record.quorate(frozenset(member.node for member in members)):
+            self._open_promises.promised(peer, self.state.promised)
 
     def _refusal(self, prepare: Prepare, proposer: NodeIncarnation) -> int:
         if not self.willing:
@@ -363,6 +370,7 @@ class LocalMember:
         if not agreement.valid_proposal(proposal) or peer.node != view.id.coordinator or self.me not in view.members:
             self._peers.dropped += 1
             return
+        self.check_entry(proposal.accepted)
         held = self.state.record  # A Status may have brought a newer one since the promise.
         if self.state.promised != view.id or not self.willing or (held and held.version > proposal.record.version):
             self.send(peer.node, Nack(view.id.epoch, self.state.promised, PROMISED))
@@ -381,6 +389,7 @@ class LocalMember:
         self._peers.second_vote.accepted(view, proposal.left)
         self._pending = proposal
         self.out.emit.append(Accepted(view))
+        self._open_promises.accepted(view.id)
         self.learn(view if view.quorate else None)
 
     def _take(self, record: QuorumRecord) -> None:
@@ -461,13 +470,30 @@ class LocalMember:
         if view is not None and (self.newest is None or view.id > self.newest.id):
             self.newest = view
         newest, own = self.newest, self.state.newest
-        if self.excluded or self.ended or newest is None or own is None:
+        if newest is None or own is None:
             return
         if newest.id > own.id and self.me not in newest.members and self._entered():
+            self._exclude(newest)
+
+    def check_entry(self, accepted: Iterable[View]) -> None:
+        """Decides FENCE-32 before a step towards a view. `accepted` are views that other nodes have accepted."""
+        since = NO_VIEW if self._entered() else self._open_promises.first
+        for view in (*accepted, self.newest) if since != NO_VIEW else ():
+            if view is not None and view.quorate and view.id > since and self.me not in view.members:
+                self._exclude(view)
+
+    def _exclude(self, view: View) -> None:
+        if not (self.excluded or self.ended):
             self.excluded = True
             self.stopped = True
-            self.persist(ExcludedBy(newest.id))
-            self.out.emit.append(Excluded(newest))
+            self.persist(ExcludedBy(view.id))
+            self.out.emit.append(Excluded(view))
+
+    def key_removed(self) -> None:
+        """Puts the next incarnation on probation, as if a Status had told of the exclusion. One of two nodes returns at
+        once, because the other one has no spare vote."""
+        if self._peers.second_vote.pair is None and not self.state.excluded:
+            self.persist(ExcludedBy(self.state.promised))
 
     def _entered(self) -> bool:
         """Returns whether this incarnation has accepted a quorate view."""
@@ -485,6 +511,7 @@ class LocalMember:
             return
         self._peers.epoch_seen = max(self._peers.epoch_seen, status.promised.epoch, epochs[-1])
         self._peers.introduced.add(peer.node)
+        self._open_promises.status_received(peer, status)
         if status.known == self.me.incarnation and status.since < self._first_epoch:
             # Only a promise brings a member into a view.
             # So an earlier incarnation has made it, and the memory of it is lost.

@@ -36,6 +36,7 @@ from corral.cman.events import (
     Expel,
     FencingNow,
     JoinNow,
+    KeyRemoved,
     KnownElsewhere,
     LeaseGivenUp,
     Leave,
@@ -158,6 +159,8 @@ class MembershipEngine:
             self._change(event)
         elif isinstance(event, JoinNow):
             local.join_now()
+        elif isinstance(event, KeyRemoved):
+            local.key_removed()
         if local.record is not self._record:
             self._record = local.record
             self._peers.nodes = quorum.known_nodes(self.nodes, local.record)
@@ -347,7 +350,7 @@ class MembershipEngine:
         if self._doubted is not None and self._doubted.peer == event.peer:
             self._doubted = None
         self._local.kept_out.reported(node, ())
-        if event.datagrams_pass:
+        if event.datagrams_pass and node not in self._outlasting:  # A second session may have carried nothing.
             self._outlasting[node] = event.peer
         else:
             self._local.session_lost(event.peer)

@@ -206,8 +206,8 @@ class Proposer:
                 break
             if self._keep_expelled(now, coordinator):
                 continue
-            stalled[coordinator] = now + self._timing.recover_ns
-        for until in (*stalled.values(), self._removals.abstains_until):
+            stalled[coordinator] = now + self._timing.stalled_ns
+        for until in (*stalled.values(), self._removals.abstention.until):
             if until > now:
                 self._due = min(self._due, until)
 
@@ -305,8 +305,10 @@ class Proposer:
 
     def _propose(self, now: Instant, attempt: ViewAttempt) -> None:
         local = self._local
-        newest = agreement.newest_quorate(view for p in attempt.promises.values() for view in p.accepted)
+        accepted = [view for promise in attempt.promises.values() for view in promise.accepted]
+        newest = agreement.newest_quorate(accepted)
         local.learn(newest)
+        local.check_entry(accepted)
         if local.excluded:
             return
         outsiders = agreement.outsiders(attempt, newest)
@@ -394,7 +396,7 @@ class Proposer:
             self._misses[node] = self._misses.get(node, 0) + 1
             if self._misses[node] >= 2:
                 del self._misses[node]
-                self._peers.stalled[node] = now + self._timing.recover_ns
+                self._peers.stalled[node] = now + self._timing.stalled_ns
         self._abandon(now, at_once=False)
 
     def _abandon(self, now: Instant, *, at_once: bool) -> None:

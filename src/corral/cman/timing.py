@@ -82,6 +82,7 @@ class Timing:
         self.phase_ns = detect_ns
         self.retry_ns = self.heartbeat_ns
         self.patience_ns = 2 * detect_ns
+        self.stalled_ns = max(recover_ns, 2 * self.patience_ns)  # It outlasts the wait for the next coordinator.
         self.wait_ns = min(detect_ns, WAIT_MAX)
         self.disk_ns = max(4 * recover_ns, DISK_MIN)
         self.shaky_after_ns = 3 * detect_ns // 10

@@ -3,7 +3,8 @@
 Invariants
   FENCE-6  A fact never changes: the first fact that arrives about a victim stays. A fact about incarnation 0, which
            stands for any incarnation of a node, does not stay for ever: a later request makes that node a victim again.
-  FENCE-32 A fence of an incarnation does not count for a later membership of that incarnation.
+  FENCE-32 A fenced incarnation is in no later active view. If one without FENCED_JOINS joins all the same, its fence
+           no longer counts.
 """
 
 from typing import Final, final
@@ -48,7 +49,7 @@ class Ledger:
 
     def joined(self, member: NodeIncarnation) -> None:
         """Makes the fact about a member history. The others fence a newcomer that has missed the proposal of its first
-        view. If that has only barred it from the disks, it still runs, and can join with the same incarnation."""
+        view. If it still runs, a version without Capability.FENCED_JOINS joins with the same incarnation."""
         fact = self._facts.pop(member, None)
         if fact is not None:
             self.recall([fact])

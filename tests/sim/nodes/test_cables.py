@@ -85,7 +85,7 @@ def test_the_slow_port_of_another_node_is_not_taken_for_a_firewall():
     harness.run(1, story)
 
 
-@pytest.mark.parametrize("fault", ["crash", "pause", "restart"])
+@pytest.mark.parametrize("fault", ["crash", 1.5, 4, "restart"])
 def test_a_node_with_a_sound_network_is_not_suspected(fault):
     async def story(sim):
         cluster = await working(sim, 3)
@@ -95,12 +95,12 @@ def test_a_node_with_a_sound_network_is_not_suspected(fault):
                 machine.power_cut()
                 await cluster.wait(3)
                 machine.boot()
-            elif fault == "pause":
-                machine.running("corrald").pause()
-                await cluster.wait(1.5)
-                machine.running("corrald").resume()
-            else:
+            elif fault == "restart":
                 await cables.disturb(cluster, "restarts", 1)
+            else:
+                machine.running("corrald").pause()
+                await cluster.wait(fault)
+                machine.running("corrald").resume()
             await cluster.wait(6)
         assert not [each for each in cluster.node(2).event_log.since(0) if each.code == "link.suspect"]
 

@@ -89,9 +89,9 @@ async def a_late_write_is_refused(sim):
     assert works(cluster, 1, 2, 3)
 
 
-async def a_node_that_was_fenced_in_a_failed_join_is_fenced_again(sim):
+async def a_node_that_was_fenced_in_a_failed_join_starts_again(sim):
     """The others accept a view with node 3, which the proposal does not reach. So they fence an incarnation that has
-    never been a member, and that joins later."""
+    never been a member, and that still runs."""
     cluster = await started(sim, 3)
     sim.machines["n3"].power_cut()
     await run_for(cluster, 5)
@@ -106,14 +106,9 @@ async def a_node_that_was_fenced_in_a_failed_join_is_fenced_again(sim):
     await run_for(cluster, 8)
     assert newcomer in cluster.oracle.fenced
     sim.network.heal()
-    await run_for(cluster, 5)
-    assert cluster.node(3).me == newcomer
+    await run_for(cluster, 12)
+    assert cluster.node(3).me > newcomer
     assert works(cluster, 1, 2, 3)
-    assert newcomer not in cluster.oracle.fenced
-    cut(cluster, "n3")
-    await run_for(cluster, 4)
-    assert works(cluster, 1, 2)
-    assert newcomer in cluster.oracle.fenced, "FENCE-32"
 
 
 async def lost_keys_come_back(sim):
@@ -450,7 +445,7 @@ async def without_keys_no_side_wins(sim):
 
 STORIES = (
     a_late_write_is_refused,
-    a_node_that_was_fenced_in_a_failed_join_is_fenced_again,
+    a_node_that_was_fenced_in_a_failed_join_starts_again,
     lost_keys_come_back,
     a_node_alone_restores_nothing,
     a_new_path_gets_the_key,

@@ -78,7 +78,6 @@ class Oracle:
         self.fenced: set[NodeIncarnation] = set()
         self.acts: dict[NodeId, int] = {}
         self.last_act: dict[NodeId, int] = {}
-        self._were_active: set[NodeIncarnation] = set()
         self.operations = 0
         self.waits_for_leases = False  # a fenced node runs on, and may act until a later view is active
 
@@ -92,10 +91,9 @@ class Oracle:
             cut_off(victim, powered)
 
         def activated(view: View) -> None:
-            # An incarnation whose first attempt to join has failed is fenced too, and may join later (FENCE-32).
-            barred.difference_update(view.members)
-            self.fenced = (self.fenced | barred) - (set(view.members) - self._were_active)
-            self._were_active.update(view.members)
+            self.fenced |= barred
+            if back := self.fenced.intersection(view.members):
+                raise Violation(f"FENCE-32 {min(back)} was fenced, and is a member of {view}")
             view_active(view)
 
         node.parts.fencing._host.cut_off, rounds_of(node)._view_active = told, activated

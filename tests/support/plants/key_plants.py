@@ -3,10 +3,10 @@
 from contextlib import nullcontext
 from typing import NamedTuple
 
+from corral.cman.member import LocalMember
 from corral.fence import race
 from corral.fence.keeper import Keeper
 from corral.fence.key import Key
-from corral.fence.ledger import Ledger
 from corral.node.fencing.keys.aborts import AbortRecord
 from corral.node.fencing.keys.service import KeyService
 from tests.support.nodes import keyed_stories
@@ -28,8 +28,8 @@ def a_node_confirms_itself(patch):
     patch.setattr(Keeper, "register", register)
 
 
-def a_fence_outlasts_a_join(patch):
-    patch.setattr(Ledger, "joined", lambda self, member: None)
+def only_an_acceptance_is_an_entry(patch):
+    patch.setattr(LocalMember, "check_entry", lambda self, accepted: None)
 
 
 def the_keys_of_others_stay(patch):
@@ -149,7 +149,7 @@ PLANTS = (
 )
 NODE_PLANTS = (  # each with the story in which a late write must land, or a fence be missing
     (rounds_start_at_once, keyed_stories.a_filesystem_waits_for_its_own_disk),
-    (a_fence_outlasts_a_join, keyed_stories.a_node_that_was_fenced_in_a_failed_join_is_fenced_again),
+    (only_an_acceptance_is_an_entry, keyed_stories.a_node_that_was_fenced_in_a_failed_join_starts_again),
     (a_request_is_a_cut, keyed_stories.a_stuck_mount_is_cut_off_by_its_key),
     (a_missing_key_is_a_fence, keyed_stories.the_winner_waits_for_its_abort),
     (only_own_aborts_are_awaited, keyed_stories.a_replay_waits_for_the_abort_of_another_member),

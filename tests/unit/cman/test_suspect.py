@@ -2,10 +2,20 @@
 
 import pytest
 
+from corral.api.comm import PeerDown, PeerUp
 from corral.base.ids import NodeIncarnation, ViewId
 from corral.base.time import SECOND
 from corral.base.view import View
-from corral.cman.events import ConnectivityChanged, JoinNow, ReturnDelayed, Row, Suspect, SuspectChanged
+from corral.cman.events import (
+    ConnectivityChanged,
+    Installed,
+    JoinNow,
+    ReturnDelayed,
+    Row,
+    Suspect,
+    SuspectChanged,
+    ViewWaits,
+)
 from corral.cman.member import LocalMember
 from corral.cman.proposer import Proposer
 from corral.cman.suspects.find import suspect_of
@@ -206,6 +216,48 @@ def test_a_proposal_that_overtakes_its_reason_is_not_refused():
     assert not bench[3].stopped
     bench.unlink((1, 3))
     assert (bench[3].state.promised, bench.sent(3, Nack)) == (ViewId(7, 2), [])
+
+
+class Hanging(Cables):
+    """All links of `suspect` are shaky. The deaf nodes send only heartbeats, as with a state disk that hangs."""
+
+    suspect = None
+
+    def row(self, node):
+        row = super().row(node)
+        return row._replace(shaky=row.up) if node == self.suspect else row
+
+    def act(self, node):
+        self[node].ready() if node in self.deaf else super().act(node)
+
+
+@pytest.mark.parametrize("recover", [2 * DETECT, RECOVER])
+@pytest.mark.parametrize("suspect", [None, 1, 2])
+@pytest.mark.parametrize("hangs", [1, 3, 5])
+@pytest.mark.parametrize("cause", ["a failure", "a lost session"])
+def test_no_rule_keeps_a_hanging_member_for_ever(cause, hangs, suspect, recover):
+    bench = Hanging()
+    bench.timing = Timing(DETECT, recover)
+    bench.whole().deaf.add(hangs)
+    bench.suspect = suspect
+    if cause == "a failure":
+        bench.kill(4)
+    else:
+        bench.peer_down(2, 4)
+        bench.link((2, 4))
+    bench.sleep(4 * RECOVER)
+    assert any(each.view.quorate for node in bench.engines for each in bench.take(node, Installed))
+
+
+def test_a_view_is_not_put_off_for_sessions_that_carry_nothing():
+    """CMAN-29."""
+    bench = Cables(3).whole()
+    for _ in range(2):
+        session = bench[1]._peers.sessions[3]
+        assert not bench[1].stopped
+        bench.step(1, PeerDown(session.peer, session.session, "stalled", datagrams_pass=True))
+        bench.step(1, PeerUp(session.peer, session.session + 10))
+    assert bench.take(1, ViewWaits)
 
 
 # --- the return ------------------------------------------------------------------------------------------------------

@@ -26,10 +26,10 @@ class ShakyLinks:
     def session_returned(self, now: Instant, node: NodeId) -> None:
         self._mark(now, node)
 
-    def restarted(self, node: NodeId) -> None:
-        if node in self._silent:
-            self._silent.remove(node)
+    def restarted(self, node: NodeId, *, was_paused: bool) -> None:
+        if node in self._silent and not was_paused:
             self._restarted.add(node)
+        self._silent.discard(node)
 
     def removed(self, node: NodeId) -> None:
         self._silent.discard(node)

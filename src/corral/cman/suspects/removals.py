@@ -4,10 +4,13 @@ The best set of nodes knows only which links are down now, so it drops the other
 loses. Three rules correct that. Each has a bound, after which the best set decides.
 
 1. The suspect goes instead, if the view without it has a quorum and keeps that member. The suspect itself wants no view
-   then, for up to `recover`.
+   that drops a member for its links, for up to `recover`.
 2. Otherwise the removal waits for `detect`, in which a second bad link may show the suspect.
-3. A member objects to a proposal that leaves out a member which it hears and wants, for up to `recover`. It believes
-   only the coordinator of its own choice, which alone can know that a member does not answer.
+3. A member of a quorum objects to a proposal that leaves out a member which it hears and wants, for up to `recover`.
+   It believes only the coordinator of its own choice, which alone can know that a member does not answer.
+
+The bounds of rules 1 and 3 begin with their first use since the last quorate view. If they began with each use, they
+would start again whenever the wait for a member that does not answer has ended.
 
 A node that no member of the view hears any more is removed at once.
 """
@@ -26,17 +29,36 @@ from corral.cman.timing import Timing
 
 
 @final
+class _Allowance:
+    """The time for which a rule may delay a view."""
+
+    def __init__(self, timing: Timing) -> None:
+        self.until: Instant = 0  # 0: It has not been used.
+        self._timing: Final = timing
+        self._used_at: Instant = 0
+
+    def use(self, now: Instant) -> bool:
+        """Returns whether some of it is left. It is renewed if the rule has not been needed for a long time."""
+        if not self.until or now > self._used_at + self._timing.shaky_for_ns:
+            self.until = now + self._timing.recover_ns
+        self._used_at = now
+        return now < self.until
+
+
+@final
 class Removals:
     def __init__(self, local: LocalMember, peers: Peers, timing: Timing) -> None:
         self._local: Final = local
         self._peers: Final = peers
         self._timing: Final = timing
         self._costly_since: Instant = FOREVER  # The best view has cost a running member since then.
-        self._objects_since: Instant = FOREVER
-        self._objected_at: Instant = 0
+        self.abstention: Final = _Allowance(timing)
+        self._objection: Final = _Allowance(timing)
 
     def installed(self) -> None:
-        self._costly_since = self._objects_since = FOREVER
+        self._costly_since = FOREVER
+        if self._local.view is not None and self._local.view.quorate:
+            self.abstention.until = self._objection.until = 0
 
     def choose(self, now: Instant, best_without: Callable[[set[NodeId]], WantedView | None]) -> WantedView | None:
         """Decides rule 1. `best_without(nodes)` returns the best view without those nodes."""
@@ -48,14 +70,10 @@ class Removals:
         if best is None or not lost or suspect is None or all(member.node != suspect for member in best.members):
             return best
         if suspect == self._local.me.node:
-            return None if now < self.abstains_until and self._others_are_quorum() else best
+            lacks_links = any(member.node not in stalled for member in lost)
+            return None if lacks_links and self._others_are_quorum() and self.abstention.use(now) else best
         other = best_without(stalled | {suspect})
         return other if other is not None and other.quorate and lost.intersection(other.members) else best
-
-    @property
-    def abstains_until(self) -> Instant:
-        """Returns the time at which the suspect wants a view again."""
-        return min(self._costly_since + self._timing.recover_ns, FOREVER)
 
     def earliest(self, target: WantedView) -> Instant:
         """Returns the time before which no attempt for this view may begin, by rule 2. A member that has failed to
@@ -71,15 +89,11 @@ class Removals:
         self, now: Instant, own: WantedView | None, proposer: NodeIncarnation, members: tuple[NodeIncarnation, ...]
     ) -> bool:
         """Decides rule 3 for a proposal of these members. `own` is the view that this node wants."""
-        newest = self._local.newest
-        if own is None or newest is None or not self.spares(own, members):
+        newest, view = self._local.newest, self._local.view
+        if own is None or newest is None or (view and not view.quorate) or not self.spares(own, members):
             return False
-        if proposer.node == own.coordinator != self._peers.suspect and proposer in newest.members:
-            return False
-        if now > self._objected_at + self._timing.recover_ns:
-            self._objects_since = FOREVER
-        self._objects_since, self._objected_at = min(self._objects_since, now), now
-        return now < self._objects_since + self._timing.recover_ns
+        is_believed = proposer.node == own.coordinator != self._peers.suspect and proposer in newest.members
+        return not is_believed and self._objection.use(now)
 
     def spares(self, own: WantedView | None, members: tuple[NodeIncarnation, ...]) -> bool:
         """Returns whether the view that this node wants keeps a member that it hears well, and `members` do not."""

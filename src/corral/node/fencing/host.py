@@ -109,4 +109,5 @@ class FencingHost:
         self._node.agreement.expel(member)
 
     def start_again(self, reason: str) -> None:
+        self._node.agreement.key_removed()
         self._node.end(reason, again=True)

@@ -24,6 +24,7 @@ from corral.cman.events import (
     FlagsChanged,
     Installed,
     JoinNow,
+    KeyRemoved,
     KnownElsewhere,
     LeaseExtended,
     LeaseGivenUp,
@@ -203,6 +204,9 @@ class Agreement:
 
     def expel(self, member: NodeIncarnation) -> None:
         self._agreeing.feed(Expel(member))
+
+    def key_removed(self) -> None:
+        self._agreeing.feed(KeyRemoved())
 
     def join_now(self) -> None:
         self._agreeing.feed(JoinNow())
