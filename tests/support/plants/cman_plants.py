@@ -193,6 +193,7 @@ def ignore_a_reminder(patch: Patch) -> None:
             right(self, now, peer, message)
 
     patch(MembershipEngine, "_received", received)
+    patch(Proposer, "_only_grows", lambda self, target: False)  # This rule of CMAN-27 would hide the bug.
 
 
 def keep_out_for_ever(patch: Patch) -> None:

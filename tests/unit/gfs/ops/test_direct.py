@@ -25,7 +25,7 @@ def test_direct_requests_beside_everything_that_ends_a_grant():
 
 
 def play_more_seeds(*, first, end=30):
-    for seed in sorted(range(2, end), key=lambda seed: seed != first):
+    for seed in dict.fromkeys((first, *range(2, end))):
         direct.run(seed)
 
 
@@ -54,7 +54,7 @@ def test_plant_the_threads_flush_in_place_of_a_commit(monkeypatch):
     rewrite(monkeypatch, grants.Grant, "require_commit", "self.table.update(self)", "pass")
 
 
-@caught_by("GFS-39", lambda: play_more_seeds(first=18))
+@caught_by("GFS-39", lambda: play_more_seeds(first=94))
 def test_plant_a_grant_leaves_blocks_in_the_cache(monkeypatch):
     allow = Direct._allow_writes
 
