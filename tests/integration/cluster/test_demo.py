@@ -1,4 +1,4 @@
-"""`corral demo`: its whole story without FUSE, and what is left when it is interrupted.
+"""`corral demo`: its whole story without FUSE, that of a bad cable, and what is left when it is interrupted.
 
 Many moments of interruption, with and without FUSE: `make interrupts`.
 """
@@ -14,12 +14,17 @@ from tests.support.forms import sized
 
 pytestmark = pytest.mark.slow
 
+CABLE_MARKS = [pytest.mark.root, pytest.mark.fuse, pytest.mark.netns]
 MOMENTS = [("[1/6]", 0.5), ("[3/6]", 3.0)]  # while daemons start; while files are written
 INTERRUPTIONS = [
     *(pytest.param(["--no-fuse"], step, at, id=f"library-{step}") for step, at in sized(MOMENTS[:1], MOMENTS)),
     *(
         pytest.param([], step, at, id=f"fuse-{step}", marks=pytest.mark.fuse)
         for step, at in sized(MOMENTS[1:], MOMENTS)
+    ),
+    *(
+        pytest.param(["--bad-cable"], step, at, id=f"cable-{step}", marks=CABLE_MARKS)
+        for step, at in sized([("[1/6]", 1.0)], [("[1/6]", 1.0), ("[3/6]", 8.0)])
     ),
 ]
 
@@ -53,3 +58,18 @@ def test_sigint_leaves_nothing(options: list[str], step: str, at: float) -> None
     assert ended.status == 1
     assert "interrupted" in ended.said
     assert "Traceback" not in ended.said
+
+
+@pytest.mark.root
+@pytest.mark.fuse
+@pytest.mark.netns
+def test_a_bad_cable_costs_one_host() -> None:
+    command = [sys.executable, "-m", "corral.cli.main", "demo", "--bad-cable", "--json"]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    rows = {row["what"]: row["result"] for row in json.loads(done.stdout)["results"]}
+    assert "LINK_LOSES_PACKETS: link 0 of node 1 " in done.stderr
+    assert rows["fenced"].startswith("only node 1,")
+    assert "the network of node 1 is suspected" in rows["corral explain"]
+    assert rows["fsck"].startswith("clean")
+    assert all(line.startswith(("[", "      ")) for line in done.stderr.splitlines()), "a good run shows only its steps"

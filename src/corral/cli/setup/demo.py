@@ -7,7 +7,7 @@ import click
 from corral.cli.output import json_option, print_json, print_lines, print_table, tell
 from corral.cli.setup.over import lockproto_option, over_option, set_option, transport_option
 from corral.config.schema import TCP
-from corral.localcluster.demo.supervisor import INTERRUPTED, Outcome, run
+from corral.localcluster.demo.supervisor import INTERRUPTED, Outcome, parent_directory, run
 
 
 @click.command()
@@ -16,6 +16,7 @@ from corral.localcluster.demo.supervisor import INTERRUPTED, Outcome, run
 @click.option("--quick", is_flag=True, help="Use a small tree and write less, with the same steps and checks.")
 @click.option("--change", is_flag=True, help="Change nodes and settings while programs work.")
 @click.option("--damage", is_flag=True, help="Destroy blocks under running nodes, format the disk, and repair it.")
+@click.option("--bad-cable", is_flag=True, help="Let the switch port of one of five nodes lose packets and flap.")
 @click.option("--vm", is_flag=True, help="Run a virtual machine in QEMU, migrate it, and kill the nodes below it.")
 @click.option("--ha", is_flag=True, help="Let guests of libvirt come back by themselves when their hosts fail.")
 @click.option("--snapshots", is_flag=True, help="Make and restore snapshots of a guest, and move it while it runs.")
@@ -36,6 +37,7 @@ def demo(
     quick: bool,
     change: bool,
     damage: bool,
+    bad_cable: bool,
     vm: bool,
     ha: bool,
     snapshots: bool,
@@ -58,6 +60,9 @@ def demo(
     With --damage a scrub finds destroyed inodes while all nodes work. Then mkfs.ext4 overwrites the disk, a repair
     brings the files back, and its undo file restores the damaged disk. This needs FUSE and the package e2fsprogs.
 
+    With --bad-cable five nodes run in network namespaces. The port of one loses packets, and health names it. Then it
+    flaps and drops large packets, and only that node is fenced. This needs root, FUSE, iproute2 and nftables.
+
     With --vm a small guest writes numbered blocks to a thin image. It migrates live, survives the failure of its first
     node, and starts on a third one when the second fails. This needs FUSE, a kernel for the guest, and the packages
     qemu-system-x86, qemu-utils and busybox-static. Without a working KVM the guest is emulated.
@@ -68,9 +73,6 @@ def demo(
     With --snapshots a guest gets snapshots by a schedule, also after its host is killed. It destroys its data, is
     restored, and then moves to another datastore while it runs. With --replicate it is recovered from a second site.
     Both need all that --ha needs, and --replicate also the packages openssh-server and xfsprogs."""
-    from corral.localcluster.demo.damage import find_mkfs
-    from corral.localcluster.demo.vm import parts
-
     if vm and no_fuse:
         raise click.UsageError("--vm needs a mount, so it cannot be combined with --no-fuse")
     if kernel is not None and not (vm or ha or snapshots or replicate):
@@ -79,6 +81,8 @@ def demo(
         )
     with_libvirt = "--replicate" * replicate or "--snapshots" * snapshots or "--ha" * ha
     is_varied = change or vm or no_fuse or over != "native" or transport != TCP or lockproto or assignments
+    if bad_cable and (is_varied or damage or with_libvirt or quick):
+        raise click.UsageError("--bad-cable is a demo of its own, and takes only --json and --keep-logs")
     if with_libvirt and (is_varied or damage or ha + snapshots + replicate > 1):
         raise click.UsageError(f"{with_libvirt} is a demo of its own, and takes only --kernel, --json and --keep-logs")
     if change and (vm or over != "native"):
@@ -89,26 +93,36 @@ def demo(
         raise click.UsageError("--transport, --lockproto and --set cannot be combined with --change or --vm")
     if damage and is_varied:
         raise click.UsageError("--damage is a demo of its own, and takes only --quick, --json and --keep-logs")
-    if damage and find_mkfs() is None:
-        raise click.UsageError("--damage needs mkfs.ext4; install the package e2fsprogs")
-    flags = {"--no-fuse": no_fuse, "--quick": quick, "--change": change, "--damage": damage}
+    _require_tools(damage=damage, bad_cable=bad_cable)
+    flags = {"--no-fuse": no_fuse, "--quick": quick, "--change": change, "--damage": damage, "--bad-cable": bad_cable}
     options = [option for option, given in flags.items() if given]
     options += [f"--over={over}", f"--transport={transport}", f"--lockproto={lockproto or ''}"]
     options += [f"--set={key}={value}" for key, value in assignments]
-    if vm:
-        options.append(f"--vm={parts.find(kernel).kernel}")
-    if with_libvirt:
-        _require_hosts(has_site=replicate)
-        options.append(f"{with_libvirt}={parts.find(kernel).kernel}")
+    if with_guest := with_libvirt or "--vm" * vm:
+        options.append(_guest_option(with_guest, kernel))
     _show(run(options, tell, keep_logs), as_json, keep_logs)
 
 
-def _require_hosts(*, has_site: bool) -> None:
-    from corral.localcluster.demo.ha import hosts, site
+def _require_tools(*, damage: bool, bad_cable: bool) -> None:
+    from corral.localcluster.demo.cable import require_machine
+    from corral.localcluster.demo.damage import find_mkfs
 
-    hosts.require_libvirt()
-    if has_site:
+    if damage and find_mkfs() is None:
+        raise click.UsageError("--damage needs mkfs.ext4; install the package e2fsprogs")
+    if bad_cable:
+        require_machine(parent_directory())
+
+
+def _guest_option(flag: str, kernel: Path | None) -> str:
+    """Returns the flag of a demo with its guest's kernel. Raises ClusterError if the machine lacks something."""
+    from corral.localcluster.demo.ha import hosts, site
+    from corral.localcluster.demo.vm import parts
+
+    if flag != "--vm":
+        hosts.require_libvirt()
+    if flag == "--replicate":
         site.require_site()
+    return f"{flag}={parts.find(kernel).kernel}"
 
 
 def _show(outcome: Outcome, as_json: bool, keep_logs: Path | None) -> None:

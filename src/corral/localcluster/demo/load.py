@@ -12,6 +12,7 @@ from corral.localcluster.demo import applications
 from corral.localcluster.demo.applications import Writers
 from corral.localcluster.demo.checks import Failed
 from corral.localcluster.demo.reach import Reach
+from corral.localcluster.demo.worker import REST_SECONDS
 from corral.localcluster.layout import Layout
 
 DIRECTORY: Final = "work"
@@ -27,10 +28,12 @@ def now() -> Nanoseconds:
 class Load:
     """The applications. A thread reads their acknowledgements, so a full pipe never makes one wait."""
 
-    def __init__(self, layout: Layout, reach: Reach, first: NodeId) -> None:
+    def __init__(self, layout: Layout, reach: Reach, first: NodeId, rest_seconds: float = REST_SECONDS) -> None:
         self._layout = layout
         self._reach = reach
+        self._rest_seconds = rest_seconds
         self._writers = Writers()
+        self._killed: set[str] = set()
         self._running: dict[NodeId, str] = {}
         self._lock = threading.Lock()  # guards the writers
         self._ended = threading.Event()
@@ -47,12 +50,19 @@ class Load:
             with self._lock:
                 self._writers.read_for(0.001)
 
-    def start(self, node: NodeId) -> None:
-        name = self._running[node] = f"n{node}l"
-        with self._lock:
-            socket = str(self._layout.node(node).socket)
-            self._writers.start(name, self._reach.arguments(node), "steady", DIRECTORY, name, socket)
+    def start(self, *nodes: NodeId) -> None:
+        for node in nodes:
+            name = self._running[node] = f"n{node}l"
+            rest = DIRECTORY, name, str(self._layout.node(node).socket), str(self._rest_seconds)
+            with self._lock:
+                self._writers.start(name, self._reach.arguments(node), "steady", *rest)
         self.goes_on()
+
+    def kill(self, node: NodeId) -> None:
+        """Ends the application of a node as a power failure does. Its acknowledged changes must still be found."""
+        name = self._running.pop(node)
+        self._killed.add(name)
+        self._writers.processes[name].kill()
 
     def stop(self, node: NodeId) -> None:
         """Ends the application of a node in good order, as an operator does before the node is removed."""
@@ -77,23 +87,28 @@ class Load:
     def _require_no_error(self) -> None:
         with self._lock:
             for name, process in self._writers.processes.items():
-                if (error := self._writers.acknowledged.stopped.get(name)) or process.poll():
-                    raise Failed(f"the application on node {name[1:-1]} has failed: {error or process.poll()}")
+                error = self._writers.acknowledged.stopped.get(name) or process.poll()
+                if error and name not in self._killed:
+                    raise Failed(f"the application on node {name[1:-1]} has failed: {error}")
 
     def longest_wait(self, since: Nanoseconds = 0) -> float:
-        """Returns the longest time in seconds between two acknowledgements of one application that ended since then."""
+        """Returns the longest time in seconds between two acknowledgements of one application that ended since then.
+        A killed application does not count."""
         with self._lock:
-            pairs = (pair for times in self._writers.acknowledged.at.values() for pair in itertools.pairwise(times))
+            series = [times for name, times in self._writers.acknowledged.at.items() if name not in self._killed]
+            pairs = (pair for times in series for pair in itertools.pairwise(times))
             return max((after - before for before, after in pairs if after > since), default=0) / SECOND
 
     def check(self, node: NodeId, copy: Path) -> str:
         """Ends the applications, and compares the files, as that node reads them, with the acknowledgements. Each
-        counter must have exactly the number of its increments."""
+        counter must have exactly the number of its increments, and may have one more for each killed application."""
         for each in list(self._running):
             self.stop(each)
         self._run(node, "fetch", DIRECTORY, str(copy))
         acknowledged = self._writers.acknowledged
-        return f"{acknowledged.check_counters(copy, in_flight=0)}, {acknowledged.check_log(copy / 'log')}"
+        return (
+            f"{acknowledged.check_counters(copy, in_flight=len(self._killed))}, {acknowledged.check_log(copy / 'log')}"
+        )
 
     def close(self) -> None:
         self._ended.set()

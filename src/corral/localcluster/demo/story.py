@@ -1,8 +1,8 @@
 """The steps of the demo, in order. Every wait has a bound.
 
     python -m corral.localcluster.demo.story DIR RESULTS [--no-fuse] [--quick] [--over=PROVIDER] [--vm=KERNEL]
-                                             [--change] [--damage] [--transport=NAME] [--lockproto=NAME]
-                                             [--set=KEY=VALUE]...
+                                             [--change] [--damage] [--bad-cable] [--transport=NAME]
+                                             [--lockproto=NAME] [--set=KEY=VALUE]...
 
 Runs under `supervisor.py`, which ends all processes that remain. RESULTS is a file descriptor for one JSON document per
 line: ["row", NAME, RESULT] as soon as a result is known, and ["end", ERROR or ""] at the end.
@@ -31,6 +31,7 @@ from corral.ipc.answers import MEMBERSHIP
 from corral.localcluster.cluster import LocalCluster
 from corral.localcluster.demo import applications, checks
 from corral.localcluster.demo.applications import Writers
+from corral.localcluster.demo.cable import CableDemo
 from corral.localcluster.demo.changes import ChangeDemo
 from corral.localcluster.demo.checks import Failed
 from corral.localcluster.demo.damage import DamageDemo
@@ -67,6 +68,7 @@ SNAPSHOTS_OPTION: Final = "--snapshots="
 REPLICATE_OPTION: Final = "--replicate="
 CHANGE_OPTION: Final = "--change"  # runs the steps of changes.py instead
 DAMAGE_OPTION: Final = "--damage"  # runs the steps of damage.py instead
+CABLE_OPTION: Final = "--bad-cable"  # runs the steps of cable.py instead
 
 ShowRow = Callable[[str, str], None]
 
@@ -316,7 +318,7 @@ def main(directory: Path, results: int, options: list[str]) -> None:
 
         show, tell = partial(put, "row"), partial(put, "progress")
         quick, over = QUICK_OPTION in options, value(OVER_OPTION) or "native"
-        demo: Demo | VmDemo | HaDemo | GuestDemo | ChangeDemo | DamageDemo
+        demo: Demo | VmDemo | HaDemo | GuestDemo | ChangeDemo | DamageDemo | CableDemo
         if kernel := value(VM_OPTION):
             demo = VmDemo(directory, LocalHosts(directory, tell, over), show, tell, kernel=Path(kernel), quick=quick)
         elif kernel := value(HA_OPTION):
@@ -329,6 +331,8 @@ def main(directory: Path, results: int, options: list[str]) -> None:
             demo = ChangeDemo(directory, show, tell, fuse=NO_FUSE_OPTION not in options, quick=quick)
         elif DAMAGE_OPTION in options:
             demo = DamageDemo(directory, show, tell, quick=quick)
+        elif CABLE_OPTION in options:
+            demo = CableDemo(directory, show, tell)
         else:
             given = [each.removeprefix(SET_OPTION) for each in options if each.startswith(SET_OPTION)]
             demo = Demo(

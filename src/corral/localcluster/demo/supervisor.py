@@ -90,9 +90,13 @@ def run(options: list[str], tell: Callable[[str], None], keep: Path | None) -> O
     return outcome
 
 
-def _make_directory() -> Path:
+def parent_directory() -> Path:
     """Returns a path without symbolic links, because the table of mounts names the demo's mounts in that way."""
-    place = os.path.realpath(os.environ.get("TMPDIR") or WHERE)
+    return Path(os.path.realpath(os.environ.get("TMPDIR") or WHERE))
+
+
+def _make_directory() -> Path:
+    place = parent_directory()
     try:
         return Path(tempfile.mkdtemp(prefix="corral-demo-", dir=place))
     except OSError as error:

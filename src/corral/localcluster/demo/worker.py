@@ -12,8 +12,8 @@
     append DIR NAME               appends records to one shared log
     steady DIR NAME SOCKET        does both in turn, and adds to a counter under a lock of that corrald, until SIGTERM
 
-`counters` and `append` work until their standard input is closed. They take the seconds of a rest after each change as
-a further argument.
+`counters` and `append` work until their standard input is closed. They and `steady` take the seconds of a rest after
+each turn as a further argument.
 
 Each acknowledged change is printed *after* the fsync that makes it durable. At its end a worker prints `done` with a
 count, or `stopped` with the reason.
@@ -103,7 +103,7 @@ async def append_record(log: "File | PlainFile", name: str, number: int) -> None
     report("record", name, number)
 
 
-async def steady(files: AnyFiles, directory: str, name: str, socket: str) -> int:
+async def steady(files: AnyFiles, directory: str, name: str, socket: str, rest_seconds: float = REST_SECONDS) -> int:
     """Completes its turn after SIGTERM, so every change that it has made is acknowledged."""
     import corral
 
@@ -121,7 +121,7 @@ async def steady(files: AnyFiles, directory: str, name: str, socket: str) -> int
                 await increment(files, directory, 0, flock=False)
             await increment(files, directory, 1, flock=True)
             await append_record(log, name, number)
-            await asyncio.sleep(REST_SECONDS)
+            await asyncio.sleep(rest_seconds)
     return number
 
 
@@ -168,7 +168,7 @@ async def work(files: AnyFiles, job: str, rest: list[str]) -> int:
     if job == "append":
         return await append(files, rest[0], rest[1], *map(float, rest[2:]))
     if job == "steady":
-        return await steady(files, rest[0], rest[1], rest[2])
+        return await steady(files, rest[0], rest[1], rest[2], *map(float, rest[3:]))
     raise OSError(f"{job} is not a job")
 
 
