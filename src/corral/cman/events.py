@@ -1,7 +1,7 @@
 """Input and output events of the two engines of cman. Messages are in `wire.py`.
 
 HeartbeatEngine  in:  PeerUp, PeerDown (api.comm), Received, Accepted, Installed, RecordChanged, FlagsChanged, Proved,
-                      StateHangs, ViewWaits, TICK
+                      StateHangs, ViewWaits, LinksNarrow, TICK
                  out: LinkUp, LinkDown, ConnectivityChanged, LeaseExtended, LeaseLapsed, SuspectChanged, ReturnDelayed
 MembershipEngine in:  PeerUp, PeerDown, Received, ConnectivityChanged, Attach, Active, Recovered, Leave,
                       ServicesStopped, KnownElsewhere, FencingNow, Expel, OtherFenced, Change, JoinNow, KeyRemoved,
@@ -60,6 +60,12 @@ class ReturnDelayed(NamedTuple):
     node: NodeId
     exclusions: int
     wait_ns: Nanoseconds
+
+
+class LinksNarrow(NamedTuple):
+    """The nodes to which every link drops large packets."""
+
+    nodes: frozenset[NodeId]
 
 
 class KeyRemoved(NamedTuple):
@@ -268,6 +274,7 @@ HeartbeatEvent = (
     | LeaseGivenUp
     | StateHangs
     | ViewWaits
+    | LinksNarrow
     | Tick
 )
 

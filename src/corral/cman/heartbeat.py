@@ -41,6 +41,7 @@ from corral.cman.events import (
     LeaseGivenUp,
     LeaseLapsed,
     LinkDown,
+    LinksNarrow,
     LinkUp,
     Proved,
     RecordChanged,
@@ -171,6 +172,8 @@ class HeartbeatEngine:
             self._peer_down(now, event)
         elif isinstance(event, ViewWaits):
             self._view_waits()
+        elif isinstance(event, LinksNarrow):
+            self._bad.narrow = self.returns.narrow = event.nodes
         elif isinstance(event, Accepted):
             self._accepted(now, event.view)
         elif isinstance(event, Installed):

@@ -263,8 +263,13 @@ class MembershipEngine:
         return self._local.probation_ends
 
     def late_members(self) -> tuple[tuple[NodeId, ...], Nanoseconds]:
-        """Returns the members for which the first quorum after an outage waits, and how much longer it does that."""
-        return self._proposer.late.nodes, self._proposer.late.left_ns
+        """Returns the members for which the first quorum after an outage waits, and how much longer it does that.
+        A newcomer does not report members that its peers hear, because only its own links to them are missing."""
+        late, newest = self._proposer.late, self._local.newest
+        heard = {node for row in self._peers.rows.values() for node in row.up}
+        if newest is not None and self.me not in newest.members and heard.issuperset(late.nodes):
+            return (), 0
+        return late.nodes, late.left_ns
 
     def kept_out_by(self) -> tuple[NodeId, ...]:
         """Returns the peers that refuse a view with this node, because a fence agent still works on it. The result is

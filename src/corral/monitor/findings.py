@@ -93,6 +93,7 @@ class NodeAway(HealthFinding, frozen=True):
     link: str = ""  # the address of an absent node, and why the link to it is down
     reason: str = ""  # It has ended by itself because of this failure.
     fenced: bool = False
+    suspect: bool = False  # The bad links point to it.
 
     def cause(self, site: Site, node: NodeId) -> str:
         fenced = "; it is fenced, and the other nodes continue" * self.fenced
@@ -110,6 +111,10 @@ class NodeAway(HealthFinding, frozen=True):
         }[self.state]
 
     def next_step(self, site: Site, node: NodeId) -> NextStep:
+        if self.suspect:
+            return site.step(
+                node, "repair its cable or switch port, and end its wait", site.corral(node, "cman", "join")
+            )
         if self.waits_for is not None:
             return site.step(node, "if it does not join soon, look at its links", site.corral(node, "cman", "status"))
         if self.reason:

@@ -228,6 +228,7 @@ def _nodes(snapshot: Snapshot) -> Failed:
     configured = {each.id: each for each in snapshot.membership.nodes}
     for node, state in snapshot.nodes.items():
         absence = max((each for each in reports if each.node == node), key=Absence.weight, default=None)
+        is_suspect = snapshot.membership.suspect is not None and snapshot.membership.suspect.node == node
         if node in members:
             if isinstance(state, NotKnown):
                 yield CheckCode.NODE_NOT_KNOWN, node, findings.StateNotKnown(state.code, str(state))
@@ -236,7 +237,7 @@ def _nodes(snapshot: Snapshot) -> Failed:
         elif isinstance(state, NodeState) and (absence is None or absence.incarnation != state.membership.incarnation):
             # It is joining. The incarnation that has left may answer too, until its corrald has ended.
             away = findings.NodeAway("absent", waits_for=state.membership.waits_for, link=links.get(node, ""))
-            yield CheckCode.NODE_ABSENT, node, away
+            yield CheckCode.NODE_ABSENT, node, replace(away, suspect=is_suspect)
         elif absence is None and _never_joined(snapshot, configured[node]):
             entry = configured[node]
             yield CheckCode.NODE_NOT_JOINED, node, findings.NodeNotJoined(entry.address, entry.withheld_votes)
@@ -251,7 +252,7 @@ def _nodes(snapshot: Snapshot) -> Failed:
             yield (
                 CheckCode.NODE_FAILED,
                 node,
-                findings.NodeAway("failed", absence.since, fenced=snapshot.membership.active),
+                findings.NodeAway("failed", absence.since, fenced=snapshot.membership.active, suspect=is_suspect),
             )
 
 

@@ -9,6 +9,7 @@ from typing import Final
 from corral.base.capabilities import Capability
 from corral.base.ids import NodeId
 from corral.base.packets import LOST
+from corral.base.words import count
 from corral.ipc.answers import NetworkLink
 from corral.monitor.findings import HealthFinding
 from corral.monitor.hostchecks import Failed
@@ -96,7 +97,7 @@ class _OfPairs(HealthFinding, frozen=True):
     def between(self, site: Site) -> str:
         label = site.names.label
         pairs = ", ".join(f"{label(one)} and {label(other)}" for one, other in self.pairs[:PAIRS_SHOWN])
-        more = f", and {len(self.pairs) - PAIRS_SHOWN} more pairs" if len(self.pairs) > PAIRS_SHOWN else ""
+        more = f", and {count(len(self.pairs) - PAIRS_SHOWN, 'more pair')}" if len(self.pairs) > PAIRS_SHOWN else ""
         return f"between the nodes {pairs}{more}"
 
     def subject(self, site: Site, node: NodeId) -> str:

@@ -170,6 +170,9 @@ class NodeParts:
     def lease_until(self) -> Instant:
         return self.agreement.links.engine.lease_until
 
+    def links_narrow(self, nodes: frozenset[NodeId]) -> None:
+        self.agreement.links_narrow(nodes)
+
     def need_quorum(self, is_urgent: bool) -> None:
         self.agreement.urgent(is_urgent)
 

@@ -8,7 +8,7 @@ from corral.cman import heartbeat
 from corral.node.answers.causes import cause_of_node
 from tests.sim.replay import run_seeds
 from tests.simulator import harness
-from tests.simulator.links import Cut, Delay
+from tests.simulator.links import Cut, Delay, Narrow
 from tests.support.nodes import cables
 from tests.support.plants.beside import caught_by
 
@@ -48,7 +48,7 @@ def test_a_port_that_flaps_waits_longer_each_time_until_an_operator_ends_that():
     async def story(sim):
         cluster = await working(sim, 3)
         cluster.protect([2, 3])
-        with pytest.raises(ClusterError, match="not on probation"):
+        with pytest.raises(ClusterError, match="is a member"):
             await cluster.node(1).answers("cman.join", {})
         log = cluster.node(2).event_log
         while len(delays := [each.fields for each in log.since(0) if each.code == "link.return_delayed"]) < 3:
@@ -66,6 +66,27 @@ def test_a_port_that_flaps_waits_longer_each_time_until_an_operator_ends_that():
         await cluster.until(cluster.works, 3, "node 1 has not joined")
         await cluster.wait(30)
         assert (await cluster.node(2).answers("cman.status", {}))["suspect"] is None
+
+    harness.run(1, story)
+
+
+@pytest.mark.parametrize("bad", [1, 3])
+def test_a_node_whose_port_drops_large_packets_stays_out_until_the_repair(bad):
+    async def story(sim):
+        cluster = await working(sim, 5)
+        healthy = [number for number in cluster.numbers if number != bad]
+        cluster.protect(healthy)
+        narrow = sim.network.lay(Narrow(1400), [f"n{bad}"], [f"n{number}" for number in healthy], both=True)
+        await cluster.wait(35)
+        cluster.machine(bad).power_cut()
+        await cluster.wait(5)
+        before = cluster.node(2).parts.agreement.membership.state.promised
+        cluster.machine(bad).boot()
+        await cluster.wait(45)
+        assert cluster.node(2).parts.agreement.membership.state.promised == before
+        assert cause_of_node(cluster.node(bad).parts).code == "return_delay"
+        sim.network.heal(narrow)
+        await cluster.until(cluster.works, 45, "the node has not joined")
 
     harness.run(1, story)
 

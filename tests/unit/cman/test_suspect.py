@@ -303,6 +303,16 @@ def test_plant_the_suspect_waits_although_it_is_needed(patch):
     patch.setattr(LocalMember, "_is_needed", lambda self, rows: False)
 
 
+def test_a_newcomer_that_reaches_only_some_members_does_not_call_the_others_late():
+    bench = Cables().whole()
+    bench.kill(1)
+    bench.sleep()
+    bench.start(1, incarnation=11)
+    bench.link((1, 2), (1, 3))
+    assert bench[1]._proposer.late.nodes == (4, 5)
+    assert bench[1].late_members() == ((), 0)
+
+
 def test_a_member_ignores_a_request_to_wait():
     bench = Cables(3).whole()
     bench.delayed.add(3)

@@ -128,6 +128,12 @@ def without_3(*absences, **fields):
     return snapshot_of({2: state_of(2, (1, 2), condition={"absences": absences}, **fields), 3: GONE}, (1, 2))
 
 
+def suspecting_3(snapshot):
+    membership = msgspec.structs.replace(snapshot.membership, suspect=answers.Suspicion(3, [1, 2], 1, 10.0))
+    snapshot.nodes[1] = msgspec.structs.replace(snapshot.nodes[1], membership=membership)
+    return snapshot
+
+
 def waiting(cause, **view):
     return {"waits_for": cause.phrase(), "cause": causes.packed(cause), **view}
 
@@ -187,6 +193,7 @@ FAULTS = [
     ("FENCE_BLOCKED", victim(causes.FenceRetry(3, "no route", 1.0), 2), 3, "corral fence ack 3"),
     ("FENCE_BLOCKED", victim(causes.FenceOperator(3), 0), 3, "corral fence ack 3"),
     ("NODE_FAILED", victim(causes.FenceAgent(3, "power", "fence_apc", 1.0), 0), 3, "systemctl start corrald"),
+    ("NODE_FAILED", suspecting_3(without_3(Absence(3, 1, False, NOW))), 3, "corral cman join"),
     ("NODE_STOPPED", without_3(Absence(3, 1, True, NOW)), 3, "systemctl start corrald"),
     ("NODE_ABSENT", without_3(), 3, "systemctl start corrald"),
     ("NODE_ABSENT", snapshot_of(members=(1, 2)), 3, "corral cman status"),

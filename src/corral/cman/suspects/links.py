@@ -18,6 +18,7 @@ class ShakyLinks:
     def __init__(self, timing: Timing) -> None:
         self.silent: tuple[NodeId, ...] = ()
         self.shaky: tuple[NodeId, ...] = ()
+        self.narrow: frozenset[NodeId] = frozenset()  # Links that drop large packets are shaky too.
         self._timing: Final = timing
         self._silent: Final[set[NodeId]] = set()
         self._restarted: Final[set[NodeId]] = set()  # These were silent, and their new incarnation has not spoken yet.
@@ -41,6 +42,8 @@ class ShakyLinks:
             self._restarted.remove(node)
             if not is_willing:  # It is on probation, so it has lived to learn of its exclusion.
                 self._mark(now, node)
+        if node in self.narrow:
+            self._mark(now, node)
         if is_late:
             self._silent.add(node)
         elif node in self._silent:

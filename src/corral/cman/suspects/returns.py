@@ -31,6 +31,7 @@ class _Record:
 class Returns:
     def __init__(self, timing: Timing) -> None:
         self.named: Suspect | None = None
+        self.narrow: frozenset[NodeId] = frozenset()  # The links to these nodes drop large packets.
         self._timing: Final = timing
         self._candidate: NodeId | None = None
         self._candidate_since: Instant = 0
@@ -65,7 +66,8 @@ class Returns:
     def wait_ns(self, now: Instant, node: NodeId) -> Nanoseconds:
         if self.named is None or self.named.node != node or node in self._members:
             return 0
-        return max(0, self._records[node].waits_until - now)
+        least_ns = self._timing.recover_ns if node in self.narrow else 0  # Its join would stop all, and then fail.
+        return max(least_ns, self._records[node].waits_until - now)
 
     def _count(self, now: Instant, node: NodeId) -> list[ReturnDelayed]:
         record = self._records.get(node)

@@ -193,9 +193,9 @@ class CableDemo:
         self._disturbance("during that return", since)
 
     def _has_joined(self) -> bool:
-        """A view that has failed just before the repair can still give the node another wait."""
+        """The request holds for one incarnation, and the node may start again just after the repair."""
         self._boot_if_fenced()
-        with suppress(ClusterError):  # It refuses without a wait, and does not answer between two incarnations.
+        with suppress(ClusterError):  # A member refuses, and the node does not answer between two incarnations.
             asyncio.run(ask(self._socket(BAD), "cman.join"))
         return BAD in self._membership().members
 

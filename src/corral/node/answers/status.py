@@ -16,7 +16,6 @@ from corral.base.causes import packed, phrase
 from corral.base.errors import ClusterError
 from corral.base.limits import REASON_MAX
 from corral.base.text import quoted
-from corral.base.time import FOREVER
 from corral.base.version import VERSION
 from corral.ipc import answers
 from corral.ipc.condition import KeptStatus, MountCondition, NodeCondition
@@ -389,8 +388,9 @@ class Answers:
         return entries if arguments.get("codes") is True else [[each.at, each.kind, each.text] for each in entries]
 
     def _join(self, _arguments: Arguments) -> None:
-        if self._node.agreement.membership.probation_ends == FOREVER:
-            raise ClusterError(f"this node is not on probation, so there is no wait to end: {self.summary()}")
+        view = self._node.view
+        if view is not None and view.quorate:
+            raise ClusterError(f"this node is a member, so there is no wait to end: {self.summary()}")
         self._node.agreement.join_now()
 
     def _leave(self, _arguments: Arguments) -> Any:

@@ -32,6 +32,7 @@ from corral.cman.events import (
     Leave,
     Left,
     LinkDown,
+    LinksNarrow,
     LinkUp,
     OtherFenced,
     Outdated,
@@ -210,6 +211,9 @@ class Agreement:
 
     def join_now(self) -> None:
         self._agreeing.feed(JoinNow())
+
+    def links_narrow(self, nodes: frozenset[NodeId]) -> None:
+        self.links.feed(LinksNarrow(nodes))
 
     def state_hangs(self, hangs: bool) -> None:
         self.links.feed(StateHangs(hangs))

@@ -104,6 +104,7 @@ class Networked(Protocol):
     supervisor: Supervisor
 
     def end(self, reason: str, *, again: bool = False) -> None: ...
+    def links_narrow(self, nodes: frozenset[NodeId]) -> None: ...
 
 
 @final
@@ -133,7 +134,9 @@ class NodeNetwork:
         self._sessions: Final[dict[NodeId, MemberId]] = {}
         is_ip = self._transport.provider == DEFAULT_TRANSPORT  # The MTU says nothing about another transport.
         sizes = datagram_max if is_ip else None
-        self._quality: Final = LinkQuality(world, comm, self.monitor, self._sessions, gaps, sizes, note)
+        self._quality: Final = LinkQuality(
+            world, comm, self.monitor, self._sessions, gaps, sizes, note, core.links_narrow
+        )
         self._timer: Timer | None = None
         self._timer_at: Instant = FOREVER
         self._running = False

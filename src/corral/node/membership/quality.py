@@ -1,4 +1,4 @@
-"""Watches whether the links to the other nodes lose packets or drop large ones, for `corral health` and the event log.
+"""Watches whether the links to the other nodes lose packets or drop large ones.
 
 Heartbeats travel on all links at once. So their gaps (cman/loss.py) describe a link only while no other one works, and
 otherwise its pings do (comm/links.py). With the membership of another cluster there are only pings.
@@ -45,6 +45,7 @@ class LinkQuality:
         gaps: Callable[[], HeartbeatGaps | None],
         datagram_max: DatagramMax | None,
         note: Callable[[log.LogEvent], None],
+        report_narrow: Callable[[frozenset[NodeId]], None],
     ) -> None:
         self.links: Final[dict[NodeId, dict[Route, WatchedLink]]] = {}
         self._world: Final = world
@@ -54,6 +55,8 @@ class LinkQuality:
         self._gaps: Final = gaps
         self._datagram_max: Final = datagram_max
         self._note: Final = note
+        self._report_narrow: Final = report_narrow
+        self._narrow: frozenset[NodeId] = frozenset()
         self._look_at: Instant = world.now() + LOOK_NS
         self._timer: Timer | None = None
         self._timer_at: Instant = 0
@@ -89,6 +92,7 @@ class LinkQuality:
             self._look_at = now + LOOK_NS
             for node in self.links:
                 self._look(now, node)
+            self._look_for_narrow()
         for node, links in self.links.items():
             for link in links.values():
                 if now >= link.large.deadline:
@@ -111,6 +115,13 @@ class LinkQuality:
                 self._note(log.PacketLoss(node, link.plan.number, route.address, watch.state, watch.loss))
 
     # -- large packets
+
+    def _look_for_narrow(self) -> None:
+        states = {node: {link.large.state for link in links.values()} for node, links in self.links.items()}
+        narrow = frozenset(node for node in states if states[node] == {LOST})
+        if narrow != self._narrow:
+            self._narrow = narrow
+            self._report_narrow(narrow)
 
     def _probe(self, now: Instant, node: NodeId, link: WatchedLink) -> None:
         before, route = link.large.state, link.plan.route
