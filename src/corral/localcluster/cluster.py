@@ -273,7 +273,7 @@ class LocalCluster:
         self.wait_ready(self.config.node_ids, READY_SECONDS + READY_SECONDS_EACH * len(self.config.nodes))
 
     def wait_ready(self, nodes: Iterable[NodeId], seconds: float = READY_SECONDS) -> None:
-        """Waits until all of these nodes are in one active view and their lock services answer."""
+        """Waits until all of these nodes are in one active view, have their leases, and their lock services answer."""
         wanted = sorted(nodes)
         deadline = time.monotonic() + seconds
         reported: object = None
@@ -329,6 +329,8 @@ class LocalCluster:
                 return f"node {node} to see node {min(missing)}", None
             if not status.active:
                 return f"node {node}: {status.waits_for}", unpacked(status.cause, status.waits_for)
+            if not status.lease:  # The first echoes can come a heartbeat after the view.
+                return f"the lease of node {node}", None
             if not self.config.node(node).witness and not asyncio.run(
                 is_served(str(files.socket.with_name("lock.sock")))
             ):

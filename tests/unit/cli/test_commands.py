@@ -438,9 +438,9 @@ def test_a_corrald_that_outlasts_its_kill_is_not_called_stopped(made, monkeypatc
     assert not processes.is_alive(stuck)
 
 
-def test_a_cluster_is_up_once_its_lock_services_answer(made, monkeypatch):
+def test_a_cluster_is_up_once_it_has_its_leases_and_its_lock_services_answer(made, monkeypatch):
     def ask(_question, _socket):
-        return membership()
+        return membership(lease=bool(said))
 
     async def is_served(_socket):
         return "waiting for the lock service of node 1" in said
@@ -451,7 +451,7 @@ def test_a_cluster_is_up_once_its_lock_services_answer(made, monkeypatch):
     monkeypatch.setattr(localcluster, "is_served", is_served)
     monkeypatch.setattr(LocalCluster, "corrald", lambda _self, _node: ProcessId(os.getpid(), 1, ""))
     LocalCluster(made, made.load(), said.append).wait_ready([1])
-    assert said == ["waiting for the lock service of node 1"]
+    assert said == ["waiting for the lease of node 1", "waiting for the lock service of node 1"]
 
 
 def test_a_writing_mount_gets_time_and_its_kill_is_reported(tmp_path, monkeypatch):
