@@ -86,6 +86,9 @@ class Cluster(cman_cluster.Cluster):
         wanted = tuple(node.node for node in nodes)
         return all(node.running and node.serving() and node.member.view.nodes == wanted for node in nodes)
 
+    def suspects_nobody(self):
+        return not any(node.beat.returns.named for node in self.nodes.values())
+
     def await_serving(self, nodes, what, whole=True):
         done = partial(self.serve_together, nodes) if whole else lambda: any(node.serving() for node in nodes)
         if not self.run_until(self.now + cman_cluster.LIVENESS_BOUND, done):
@@ -115,6 +118,8 @@ class Cluster(cman_cluster.Cluster):
         self.timing.change(DETECT)  # With the knobs, a coordinator is also passed over without an agent.
         self.run_until(self.now + 2 * self.timing.recover_ns)
         self.await_serving(list(self.nodes.values()), "before the agent")
+        # A suspect of the earlier faults would have to wait after its crash (CMAN-28).
+        self.run_until(self.now + 5 * self.timing.recover_ns, self.suspects_nobody)
         victim, fencer, *others = self.rng.sample(list(self.nodes.values()), len(self.nodes))
         failing, returning = self.rng.choice(((None, None), (others[0], None), (None, others[0])))
         if len(self.nodes) < 5:
