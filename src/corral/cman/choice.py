@@ -20,7 +20,8 @@ BUDGET: Final = 3_000  # expansions; matrices of real faults need fewer than a h
 class ViewSearch:
     """One search in one matrix. Node number i of the sorted list is bit i."""
 
-    def __init__(self, adjacent: list[int], tallies: list[tuple[list[int], int]], kept: int) -> None:
+    def __init__(self, adjacent: list[int], tallies: list[tuple[list[tuple[int, int]], int]], kept: int) -> None:
+        """A tally has each weight with the nodes that have it, and the weight that is needed."""
         self._adjacent: Final = adjacent
         self._tallies: Final = tallies
         self._kept: Final = kept
@@ -37,13 +38,10 @@ class ViewSearch:
 
     def _quorate(self, nodes: int) -> bool:
         for weights, needed in self._tallies:
-            weight = 0
-            rest = nodes
-            while rest:
-                low = rest & -rest
-                weight += weights[low.bit_length() - 1]
-                rest ^= low
-            if weight < needed:
+            total = 0
+            for weight, voters in weights:
+                total += weight * (nodes & voters).bit_count()
+            if total < needed:
                 return False
         return True
 
@@ -86,6 +84,14 @@ class ViewSearch:
             self._best, self._best_score = nodes, score
 
 
+def _by_weight(nodes: Sequence[NodeId], weights: Mapping[NodeId, int]) -> list[tuple[int, int]]:
+    masks: dict[int, int] = {}
+    for i, node in enumerate(nodes):
+        weight = weights.get(node, 0)
+        masks[weight] = masks.get(weight, 0) | 1 << i
+    return list(masks.items())
+
+
 def best_set(
     links: Mapping[NodeId, frozenset[NodeId]],
     tallies: Sequence[Tally],
@@ -104,7 +110,6 @@ def best_set(
                 mask |= 1 << index[other]
         adjacent.append(mask)
     kept_mask = sum(1 << index[node] for node in nodes if node in kept)
-    by_bit = [([weights.get(node, 0) for node in nodes], needed) for weights, needed in tallies]
-    search = ViewSearch(adjacent, by_bit, kept_mask)
+    search = ViewSearch(adjacent, [(_by_weight(nodes, weights), needed) for weights, needed in tallies], kept_mask)
     best = search.run((1 << len(nodes)) - 1) if nodes else 0
     return tuple(node for i, node in enumerate(nodes) if best >> i & 1)

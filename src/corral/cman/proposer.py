@@ -22,7 +22,7 @@ from corral.cman.latemembers import LateMembers
 from corral.cman.member import LocalMember
 from corral.cman.peers import Peers
 from corral.cman.suspects.removals import Removals
-from corral.cman.target import LastTarget, WantedView
+from corral.cman.target import LastTargets, WantedView
 from corral.cman.timing import Timing
 from corral.cman.wire import (
     DISPLACING,
@@ -56,7 +56,7 @@ class Proposer:
         self._peers: Final = peers
         self._timing: Final = timing
         self._removals: Final = Removals(local, peers, timing)
-        self._last_target: Final = LastTarget()
+        self._last_targets: Final = LastTargets()
         self._started_at: Final = now
         self._misses: dict[NodeId, int] = {}
         self._failures = 0  # failed attempts since the last installed view
@@ -132,7 +132,7 @@ class Proposer:
         kept = frozenset() if newest is None else frozenset(m.node for m in newest.members if peers.linked(m))
         record = local.standing
         while True:
-            target = self._last_target.of(rows, record and peers.counted(record), kept)
+            target = self._last_targets.of(rows, record and peers.counted(record), kept)
             refused = local.kept_out.refused_by(target.members) - {self._me.node} if agents and target else ()
             if not refused:
                 return target

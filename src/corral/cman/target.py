@@ -1,5 +1,6 @@
 """The view that this node would choose now: the best set of nodes with links to it, and the coordinator of that set."""
 
+from collections import deque
 from collections.abc import Mapping
 from typing import Final, NamedTuple, final
 
@@ -11,6 +12,7 @@ from corral.cman.events import Row
 from corral.cman.wire import FORGOTTEN, HANGING, WILLING
 
 NO_QUORUM: Final = Tally({}, 1)  # No set is quorate for a node without a quorum record.
+SEARCHES_KEPT: Final = 4  # Each choice searches with and without the suspect, and the nodes that are being fenced.
 
 
 class WantedView(NamedTuple):
@@ -39,18 +41,20 @@ def target_of(rows: Mapping[NodeId, Row], record: QuorumRecord | None, kept: fro
 
 
 @final
-class LastTarget:
+class LastTargets:
     """Saves the search while its input stays the same, which is so after most events."""
 
     def __init__(self) -> None:
-        self._input: object = None
-        self._target: WantedView | None = None
+        self._found: Final[deque[tuple[object, WantedView | None]]] = deque(maxlen=SEARCHES_KEPT)
 
     def of(self, rows: Mapping[NodeId, Row], record: QuorumRecord | None, kept: frozenset[NodeId]) -> WantedView | None:
-        if (rows, record, kept) != self._input:
-            self._input = rows, record, kept
-            self._target = target_of(rows, record, kept)
-        return self._target
+        given = rows, record, kept
+        for earlier, target in self._found:
+            if earlier == given:
+                return target
+        target = target_of(rows, record, kept)
+        self._found.appendleft((given, target))
+        return target
 
 
 def _best(rows: Mapping[NodeId, Row], record: QuorumRecord | None, kept: frozenset[NodeId]) -> WantedView | None:
