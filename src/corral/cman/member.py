@@ -308,8 +308,11 @@ class LocalMember:
         known = (tuple(state.accepted), state.left, state.installed, state.active, state.record)
         return Promise(epoch, *known, flags, self._attachment)
 
-    def prepared(self, now: Instant, peer: MemberId, prepare: Prepare, *, objects: bool) -> None:
-        """`objects`: the proposal leaves out a member that this node wants to keep."""
+    def prepared(
+        self, now: Instant, peer: MemberId, prepare: Prepare, wanted: tuple[NodeIncarnation, ...], *, objects: bool
+    ) -> None:
+        """`wanted` are the members that this node would choose, if it needs another view. `objects`: the proposal
+        leaves out a member that this node wants to keep."""
         members = prepare.members
         proposer = NodeIncarnation(peer.node, peer.incarnation)
         well_formed = agreement.valid_members(members) and prepare.epoch > 0 and self.plausible(prepare.epoch)
@@ -321,7 +324,7 @@ class LocalMember:
         if not objects:
             self._peers.stalled.pop(peer.node, None)
         self.check_entry(())
-        reason = self._refusal(prepare, proposer) or (DISPLACING if objects else 0)
+        reason = self._refusal(prepare, proposer, wanted) or (DISPLACING if objects else 0)
         if reason == OUTDATED or (reason == UNWILLING and self.willing):
             self.send_status(peer.node)
         if reason == WAIT:
@@ -335,7 +338,7 @@ class LocalMember:
         if record is None or record.quorate(frozenset(member.node for member in members)):
             self._open_promises.promised(peer, self.state.promised)
 
-    def _refusal(self, prepare: Prepare, proposer: NodeIncarnation) -> int:
+    def _refusal(self, prepare: Prepare, proposer: NodeIncarnation, wanted: tuple[NodeIncarnation, ...]) -> int:
         if not self.willing:
             return UNWILLING
         if proposer.incarnation < self.state.known.get(proposer.node, 0):
@@ -353,7 +356,7 @@ class LocalMember:
         if any(map(self.kept_out.is_refused_here, prepare.members)) or self.kept_out.refused_by(prepare.members):
             return WAIT  # a promise would stop the agents, and each further attempt would stop them again
         view = self.view
-        if view is None or not view.quorate or self.stopped or proposer in view.members:
+        if view is None or not view.quorate or self.stopped or proposer in view.members or prepare.members == wanted:
             return 0
         left_out = {*view.members} - {*prepare.members} - self._peers.leavers()
         return DISPLACING if any(is_well(self._peers.rows, member) for member in left_out) else 0

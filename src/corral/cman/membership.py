@@ -180,7 +180,7 @@ class MembershipEngine:
             objects = self._proposer.objects(now, peer, prepare)
             if not objects or at_once or now >= until:
                 self._doubted = None
-                self._local.prepared(now, peer, prepare, objects=objects)
+                self._local.prepared(now, peer, prepare, self._proposer.wanted, objects=objects)
 
     def _stop_outlasting(self) -> None:
         """The others would pass over a coordinator that waits for a session for longer than `patience`."""

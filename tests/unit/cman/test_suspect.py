@@ -192,6 +192,20 @@ def test_plant_a_coordinator_is_passed_over_for_a_newcomer(patch):
     patch.setattr(Proposer, "_only_grows", lambda self, target: False)
 
 
+def test_a_newcomer_may_leave_out_the_suspect_when_the_members_want_that_too():
+    bench = Cables()
+    bench.start(2, 3, 4, 5)
+    bench.link_all()
+    bench.sleep(2 * DETECT)
+    bench.start(1)
+    bench.link((1, 3), (1, 4), (1, 5))
+    bench.sleep(RECOVER)
+    bench.fall_silent((2, 4))
+    bench.cut((2, 3))
+    bench.sleep(DETECT)
+    assert bench.members(4) == (1, 3, 4, 5)
+
+
 WITHOUT_1 = Prepare(7, tuple(NodeIncarnation(node, 10) for node in (2, 3, 4, 5)))
 
 
