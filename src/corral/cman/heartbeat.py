@@ -133,7 +133,8 @@ class HeartbeatEngine:
         self._next_beat: Instant = now
         self._changed = True
         self._expiry: Instant = FOREVER  # no link that is up expires earlier; each of them later with every heartbeat
-        self._leased = 0  # the counter from which the lease runs; only an echo of a newer one can extend it
+        self._leased = 0  # the counter from which the lease runs
+        self._lacking = 0  # Nodes of at least this weight must still echo a newer one before the lease can grow.
         self.returns: Final = Returns(timing)
         self._bad: Final = ShakyLinks(timing)
         self._suspect: Suspect | None = None
@@ -164,7 +165,7 @@ class HeartbeatEngine:
             self._received(now, event.peer, event.message)
             self._check(now)
             return
-        self._leased = 0  # whose votes count may change
+        self._lacking = 0  # whose votes count may change
         if isinstance(event, PeerUp):
             self._guard.session_begun(NodeIncarnation(event.peer.node, event.peer.incarnation))
             self._peer_up(now, event.peer, event.session)
@@ -325,14 +326,17 @@ class HeartbeatEngine:
             self._changed = True
             self._out.emit.append(LinkUp(link.node, link.incarnation))
         if beat.echo > link.echo:
+            if self._tallies and link.echo <= self._leased < beat.echo:
+                self._lacking -= self._tallies[0].weights.get(link.node, 0)
             link.echo = beat.echo
-            if beat.echo > self._leased:
+            if self._lacking <= 0:
                 self._extend_lease(now)
 
     def _measure(self, now: Instant, link: HeartbeatLink, beat: Heartbeat) -> None:
-        """Measures the time to the peer and back for operators, without the time for which the peer held the
-        counter."""
-        if beat.held_us > 0 and self._counter - beat.ack < HISTORY:
+        """Measures the time to the peer and back, without the time for which the peer held the counter. A heartbeat
+        may have waited for a process that was paused, and then it says nothing about the network."""
+        was_paused = beat.was_paused or now < self._paused_until
+        if beat.held_us > 0 and self._counter - beat.ack < HISTORY and not was_paused:
             found = now - self._sent_at[beat.ack % HISTORY] - beat.held_us * MICROSECOND
             if found > 0:
                 link.round_trip_ns = (7 * link.round_trip_ns + found) // 8 if link.round_trip_ns else found
@@ -405,12 +409,12 @@ class HeartbeatEngine:
         if not self._silent():
             echoes.append((self._counter, self.me.node))
         echoes.sort(reverse=True)
-        counter = min(_newest_echoed(echoes, tally) for tally in self._tallies)
-        if counter:
-            self._leased = counter
-            if self._counter - counter < HISTORY:
-                length = min(self._lease_of[counter % HISTORY], self._lease_ns)
-                self._lease(now, self._sent_at[counter % HISTORY] + length)
+        counter = self._leased = min(_newest_echoed(echoes, tally) for tally in self._tallies)
+        weights, needed = self._tallies[0]
+        self._lacking = needed - sum(weights.get(node, 0) for echo, node in echoes if echo > counter)
+        if counter and self._counter - counter < HISTORY:
+            length = min(self._lease_of[counter % HISTORY], self._lease_ns)
+            self._lease(now, self._sent_at[counter % HISTORY] + length)
 
     def _lease_given_up(self, now: Instant, member: NodeIncarnation) -> None:
         if member == self.me:
@@ -435,7 +439,7 @@ class HeartbeatEngine:
     def _check(self, now: Instant) -> None:
         if self._guard.quiet_ends(now):
             self._changed = True
-            self._leased = 0  # this node's own vote counts from now on
+            self._lacking = 0  # this node's own vote counts from now on
         for link in self._links.values() if self._expiry <= now else ():
             if link.up and self._expires(link) <= now:
                 silent = link.received_at + self.timing.detect_ns <= now
@@ -461,6 +465,7 @@ class HeartbeatEngine:
                 is_late = self._expires(link) <= late or (link.session is None and link.outlasts_since is not None)
                 is_willing = bool(link.row.flags & WILLING)
                 self._bad.look(now, node, is_late=is_late, was_paused=link.was_paused, is_willing=is_willing)
+                self._bad.measured(now, node, self.round_trip_ns(node))
         return self._bad.renew(now)
 
     def _own_flags(self) -> int:

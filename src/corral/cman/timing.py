@@ -117,7 +117,7 @@ class Timing:
             ("wait", self.wait_ns, "a node that may not join yet asks again after this long"),
             ("patience", self.patience_ns, "a coordinator that proposes nothing for this long is passed over"),
             ("disk", self.disk_ns, "a node whose state disk is silent for this long is left out if there is a quorum"),
-            ("shaky_after", self.shaky_after_ns, "a link whose heartbeats are this late counts against both its ends"),
+            ("shaky_after", self.shaky_after_ns, "a link with a gap or a round trip this long counts against its ends"),
             (
                 "shaky_for",
                 self.shaky_for_ns,

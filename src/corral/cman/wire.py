@@ -54,7 +54,7 @@ class Heartbeat(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
     # measured
     held_us: int = 0
     silent: tuple[NodeId, ...] = ()  # the nodes whose heartbeats or acknowledgements are late or missing now
-    shaky: tuple[NodeId, ...] = ()  # the nodes whose link was lately silent or lost its session, although they ran
+    shaky: tuple[NodeId, ...] = ()  # the nodes whose link was lately silent, slow or broken, although they ran
     was_paused: bool = False  # The sender did not run for a while in the last `detect`, which explains its silence.
     wait_ms: int = 0  # how much longer the receiver, which is the suspect, should wait before it joins
 

@@ -452,8 +452,8 @@ def test_a_change_is_sent_early_but_not_more_than_four_times_an_interval() -> No
     assert len(bench.sent) <= 2 * 5
 
 
-def calls_for_a_heartbeat(nodes: int) -> float:
-    """Functions called for each heartbeat received, while every link of node 1 is up."""
+def lines_for_a_heartbeat(nodes: int) -> float:
+    """Lines run for each heartbeat received, while every link of node 1 is up."""
     record = first_record(dict.fromkeys(range(1, nodes + 1), 1), TIMING.lease_ns)
     engine = HeartbeatEngine(
         NodeIncarnation(1, 10), tuple(range(1, nodes + 1)), TIMING, record, START, quiet=False, flags=WILLING
@@ -461,30 +461,31 @@ def calls_for_a_heartbeat(nodes: int) -> float:
     peers = [MemberId(node, 10, 0) for node in range(2, nodes + 1)]
     for peer in peers:
         engine.step(START, PeerUp(peer, 1))
-    now, calls = START + BEAT, 0
+    now, lines = START + BEAT, 0
 
-    def count(_frame: object, event: str, _argument: object) -> None:
-        nonlocal calls
-        calls += event == "call"
+    def count(_frame, event, _argument):
+        nonlocal lines
+        lines += event == "line"
+        return count
 
     for turn in range(1, 6):
         engine.step(now, TICK)
         sent = dict(engine.ready().send)
-        calls = 0
+        lines = 0
         for peer in peers:
             counter = sent[peer].counter
             beat = Heartbeat(turn, 10, counter, counter, (1,), NO_ID, NO_ID, WILLING)
-            sys.setprofile(count)
+            sys.settrace(count)
             engine.step(now, Received(peer, beat))
             assert engine.deadline > now
-            sys.setprofile(None)
+            sys.settrace(None)
         now += BEAT
     assert len(engine.up) == nodes - 1
-    return calls / len(peers)
+    return lines / len(peers)
 
 
 def test_a_heartbeat_costs_the_same_in_a_large_cluster() -> None:
-    assert calls_for_a_heartbeat(32) < 2 * calls_for_a_heartbeat(3)
+    assert lines_for_a_heartbeat(32) <= lines_for_a_heartbeat(3)
 
 
 def test_a_longer_lease_does_not_count_from_an_earlier_echo() -> None:
@@ -537,6 +538,15 @@ def test_a_paused_node_says_so_and_blames_no_link():
     assert (bench.newest(2).was_paused, reports(bench)) == (True, ((), ()))
     bench.converse(SECOND, 2, 3)
     assert not bench.newest(2).was_paused
+
+
+@pytest.mark.parametrize(("beats", "was_paused", "shaky"), [(2, False, ()), (5, False, (2,)), (5, True, ())])
+def test_a_link_with_a_long_and_steady_delay_is_shaky(beats, was_paused, shaky):
+    bench = silent_for(beats * BEAT)
+    for _ in range(2 * TIMING.shaky_for_ns // BEAT):
+        bench.converse(BEAT, 3)
+        bench.receive(2, ack=bench.newest(2).counter - beats, held_us=1, was_paused=was_paused)
+    assert reports(bench) == ((), shaky)
 
 
 def test_a_second_session_with_one_incarnation_is_a_mark():

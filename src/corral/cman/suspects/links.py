@@ -2,12 +2,13 @@
 
 A link is *silent* while its heartbeats or acknowledgements are `shaky_after` late. That is also how a crash looks. So
 the link becomes *shaky*, and stays so for `shaky_for`, only when the peer shows that it has run all the time.
+A steady delay makes no gap, so a link is also shaky while a round trip takes `shaky_after`.
 """
 
 from typing import Final, final
 
 from corral.base.ids import NodeId
-from corral.base.time import Instant
+from corral.base.time import Instant, Nanoseconds
 from corral.cman.timing import Timing
 
 
@@ -50,6 +51,10 @@ class ShakyLinks:
             self._silent.remove(node)
             if not was_paused:
                 self._mark(now, node)
+
+    def measured(self, now: Instant, node: NodeId, round_trip_ns: Nanoseconds) -> None:
+        if round_trip_ns >= self._timing.shaky_after_ns:
+            self._mark(now, node)
 
     def renew(self, now: Instant) -> bool:
         """Sets `silent` and `shaky`, and returns whether they have changed."""
