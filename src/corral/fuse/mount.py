@@ -23,6 +23,7 @@ from corral.fuse.mounting import (
     abort_and_detach,
     abort_connection,
     check_mountpoint,
+    learn_root,
     open_and_mount,
     unmount,
 )
@@ -48,6 +49,11 @@ class Mount:
         self.session = session
         self.path = entry.path
         self.entry = entry
+        self._learning: asyncio.Future[None] | None = None
+
+    def learn_root(self) -> None:
+        """Begins `mounting.learn_root` in a thread, because the loop must answer its requests."""
+        self._learning = asyncio.get_running_loop().run_in_executor(None, learn_root, self.path)
 
     async def run(self) -> None:
         """Returns when it is unmounted, by corral or another program. Raises the cause if it ended in another way."""
@@ -79,6 +85,8 @@ class Mount:
 
     async def __aexit__(self, *_exception: object) -> None:
         session, loop = self.session, asyncio.get_running_loop()
+        if self._learning is not None:
+            await asyncio.wait([self._learning])  # It keeps the mount in use.
         if not session.unmounted.done() and not session.closed.done() and is_mounted(self.entry):
             try:
                 await loop.run_in_executor(None, functools.partial(unmount, self.path, lazy=False))

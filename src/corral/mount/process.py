@@ -124,6 +124,7 @@ async def serve(
     *,
     shared: bool = False,
     succession: Succession | None = None,
+    learns_root: bool = False,
 ) -> str:
     """Runs until it is unmounted. Returns "" in that case, and otherwise the reason why this mount cannot continue.
     `shared`: other hosts use the device."""
@@ -152,19 +153,21 @@ async def serve(
     )  # fmt: skip
     cluster = InCluster(participant, socket, succession)
     try:
-        return await _serve(world, native, disk, cluster, device, mountpoint, options, withdrawn)
+        return await _serve(world, native, disk, cluster, device, mountpoint, options, withdrawn, learns_root)
     finally:
         # The reason was logged before, because corrald kills a participant that disconnects with something to recover.
         participant.close()
         disk.close()
 
 
-async def serve_standalone(world: RealWorld, device: str, mountpoint: str, options: MountOptions) -> str:
+async def serve_standalone(
+    world: RealWorld, device: str, mountpoint: str, options: MountOptions, *, learns_root: bool
+) -> str:
     """Serves a mount as `serve` does, without a cluster."""
     withdrawn: asyncio.Future[str] = world.future()
     local, disk = await standalone.open_mount(world, device, options, _volume_options(options, withdrawn))
     try:
-        return await _serve(world, local, disk, None, device, mountpoint, options, withdrawn)
+        return await _serve(world, local, disk, None, device, mountpoint, options, withdrawn, learns_root)
     except (ClusterError, asyncio.CancelledError):
         if not world.has_failed:
             await local.close()  # otherwise the disk would stay in the name of this mount
@@ -206,6 +209,7 @@ async def _serve(
     mountpoint: str,
     options: MountOptions,
     withdrawn: "asyncio.Future[str]",
+    learns_root: bool,
 ) -> str:
     result = MountResult()
     show_options(options)
@@ -237,6 +241,8 @@ async def _serve(
             cluster.participant.answers[RESTART] = hand_over = HandOver(
                 native.restarting, session, guard, options.grace
             )
+        if learns_root:
+            mounted.learn_root()
         log.info("mounted %s on %s", device, mountpoint)
         if shortcoming := stay_in_memory():  # This repetition only gets the sentence, which must not precede an error.
             log.info("%s", shortcoming)
@@ -498,14 +504,23 @@ def _why_ended(served: "asyncio.Future[None]") -> str:
     raise error
 
 
-def main(socket: str, device: str, mountpoint: str, options: MountOptions) -> None:
-    """Runs in the foreground. Exits with an error message when it cannot continue."""
+def main(socket: str, device: str, mountpoint: str, options: MountOptions, *, has_starter: bool) -> None:
+    """Runs in the foreground. Exits with an error message when it cannot continue.
+
+    A starter makes the kernel learn the root itself. If this process did that too, it could still be using the mount
+    when the starter returns, and an unmount would fail."""
     systemd.start_logging("corral-mount", mountpoint=mountpoint)
-    serve_here(socket, device, mountpoint, options)
+    serve_here(socket, device, mountpoint, options, learns_root=not has_starter)
 
 
 def serve_here(
-    socket: str, device: str, mountpoint: str, options: MountOptions, succession: Succession | None = None
+    socket: str,
+    device: str,
+    mountpoint: str,
+    options: MountOptions,
+    succession: Succession | None = None,
+    *,
+    learns_root: bool = False,
 ) -> None:
     """Serves a mount in this process. Raises ClusterError when it cannot continue."""
     stay_in_memory()
@@ -514,11 +529,11 @@ def serve_here(
 
     async def body(world: RealWorld) -> str:
         if paths is None:
-            return await serve_standalone(world, device, mountpoint, options)
+            return await serve_standalone(world, device, mountpoint, options, learns_root=learns_root)
         world.polling.enable(paths.poll)
         return await serve(
             world, socket, paths.participants, device, mountpoint, options, shared=not paths.one_host,
-            succession=succession,
+            succession=succession, learns_root=learns_root,
         )  # fmt: skip
 
     try:

@@ -171,7 +171,7 @@ def mount(
         if await_confirmation:
             callers.end_unless_confirmed()
         mounts.refuse_waiting(Path(where))
-        mountprocess.main(socket, str(device.absolute()), where, chosen)
+        mountprocess.main(socket, str(device.absolute()), where, chosen, has_starter=await_confirmation)
     elif not mounts.await_waiting(socket, device.absolute(), Path(where), str(chosen), tell):
         mounts.refuse_used(Path(where))
         signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # the exception also ends the mount that is starting
