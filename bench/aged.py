@@ -28,6 +28,8 @@ from bench.common import Missing, Row
 from bench.guests import NODES, fill, fio, fragmented, loop_device, removed, repeated, written_cluster, xfs_on
 from bench.peers import MIB, PAGE
 
+from corral.real.syscalls import copy_file_range
+
 SIZE: Final = 1024 * MIB
 WRITES: Final = "--rw=randwrite --bs=4k --iodepth=32"
 START: Final = "--rw=randrw --rwmixread=90 --bssplit=4k/50:16k/25:64k/25 --blockalign=4k --iodepth=4"
@@ -127,8 +129,9 @@ def longest_write(image: Path, during: Callable[[], object]) -> float:
 def pauses(directory: Path) -> list[float]:
     def clone(target: Path) -> None:
         with image.open("rb") as source, target.open("wb") as file:
-            while os.copy_file_range(source.fileno(), file.fileno(), 1 << 40):
-                pass
+            done = 0
+            while count := copy_file_range(source.fileno(), file.fileno(), 1 << 40, done, done):
+                done += count
             os.fsync(file)
 
     with removed([directory / name for name in ("scattered.raw", "first.raw", "second.raw")]) as (image, *clones):

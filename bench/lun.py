@@ -50,6 +50,7 @@ from corral.base.time import MILLISECOND
 from corral.fuse.mounttable import mounted_at
 from corral.localcluster.layout import Layout
 from corral.mount import servers
+from corral.real import syscalls
 
 T = TypeVar("T")
 
@@ -67,7 +68,13 @@ class Case(NamedTuple):
 
 
 COPY: Final = "cp --reflink=never --sparse=never ../image new && sync new"
-CLONE: Final = "import os\nwhile os.copy_file_range(0, 1, 1 << 40): pass"  # `cp` would make a call for each extent.
+# `cp` would make a call for each extent. The program loads one module, because the import of corral would be measured.
+CLONE: Final = f"""
+import runpy
+copy, done = runpy.run_path({syscalls.__file__!r})["copy_file_range"], 0
+while count := copy(0, 1, 1 << 40, done, done):
+    done += count
+"""
 GREEDY: Final = "--direct=1 --ioengine=libaio --bs=1M --iodepth=32 --numjobs=4 --time_based --runtime=${MS}ms"
 CASES: Final = {
     "deep-read": Case("LUN of 4 ms, 8 guests with 32 reads", "--rw=randread --iodepth=32"),

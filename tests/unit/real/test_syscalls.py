@@ -63,8 +63,9 @@ def test_a_range_is_copied_between_large_offsets(calls: SimpleNamespace, tmp_pat
             calls.copy_file_range(source.fileno(), -1, 1, 0, 0)
 
 
-def test_the_tests_do_not_need_the_functions_of_python() -> None:
+def test_the_tests_and_the_benchmarks_do_not_need_the_functions_of_python() -> None:
     """The Python of conda also lacks the flags of pwritev2. ruff applies its bans only to the sources."""
     names = [f"{owner.__name__}.{name}" for name, owner in OWNERS.items()] + ["os." + "RWF_"]
-    texts = {path: path.read_text() for path in Path(__file__).parents[2].rglob("*.py")}
+    root = Path(__file__).parents[3]
+    texts = {path: path.read_text() for folder in ("tests", "bench") for path in (root / folder).rglob("*.py")}
     assert not [(path.name, name) for path, text in texts.items() for name in names if name in text]
