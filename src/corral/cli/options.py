@@ -1,5 +1,6 @@
 """The types of options that many commands have."""
 
+import math
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -48,8 +49,9 @@ class Amount(ParamType):
         text = str(value)
         if (amount := self.read(text)) is None:
             if self._number is not None:
-                with suppress(click.BadParameter):
-                    return self._number.convert(value, param, context)  # such as 1e3
+                with suppress(click.BadParameter, OverflowError):
+                    if math.isfinite(number := self._number.convert(value, param, context)):  # No range refuses nan.
+                        return number  # such as 1e3
             self.fail(f"{value!r} is not a {self.name} such as {self.examples}", param, context)
         is_typed = isinstance(value, str) and context is not None and not context.resilient_parsing
         if is_typed and param is not None and (doubt := self._doubt(text, amount)):

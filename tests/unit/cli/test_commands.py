@@ -578,7 +578,6 @@ def test_a_mount_without_a_process_is_dead_although_this_user_cannot_look_at_it(
         (["--node", "h:99999"], "HOST:PORT"),
         (["--node", "2001:db8::1"], "HOST:PORT"),
         (["--node", "h", "--detect", "0"], "cluster.detect"),
-        (["--node", "h", "--detect", "nan"], "--detect is a number of seconds"),
         (["--node", "2=h", "--node", "1=i"], "a node cannot be named '2'"),
         (["--node", "h", "--set", "node.1.name=../x"], "a node cannot be named '../x'"),
         (["--node", "h", "--name", "ho me"], "cluster.name"),

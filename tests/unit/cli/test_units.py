@@ -54,6 +54,13 @@ def test_every_time_size_and_rate_takes_a_unit():
         assert each.process_value(click.Context(main), text) == meaning, name
 
 
+@pytest.mark.parametrize("text", ["nan", "inf"])
+def test_no_amount_is_infinite_or_no_number(text):
+    for _, each, kind in amounts():
+        with pytest.raises(click.BadParameter, match=f"is not a {kind} such as"):
+            each.process_value(click.Context(main), text)
+
+
 def test_exactly_the_commands_that_store_a_setting_refuse_an_ambiguous_unit(capsys):
     seen = set()
     for name, each, kind in amounts():

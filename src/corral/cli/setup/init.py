@@ -1,7 +1,6 @@
 """The command `corral init` sets up a new cluster of several machines. It makes an archive for each, or does everything
 with --ssh."""
 
-import math
 import os
 import re
 import shlex
@@ -151,8 +150,6 @@ def init(
     cluster = name or directory.resolve().name
     if fence is not None and fence_by is not None:
         raise click.UsageError("--fence and --fence-by exclude each other")
-    if not math.isfinite(detect):  # The schema checks all other numbers.
-        raise ConfigurationError(f"--detect is a number of seconds, not {detect}")
     if disk_timeout is not None and disk_timeout < 10 * detect:
         raise click.UsageError(f"--disk-timeout must be at least 10 times --detect, which is {10 * detect:g} seconds")
     wanted = () if fence_by is None else _methods(fence_by)
