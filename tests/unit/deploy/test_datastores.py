@@ -21,6 +21,8 @@ from corral.deploy.commands.luns import with_datastore
 from corral.deploy.disks.findings import Finding, Level
 from corral.deploy.disks.reservations import Report, UnitReport
 from corral.deploy.steps.inspection import Inspection, lun_problems
+from corral.guests.keeper import ISOLATION_S
+from corral.guests.local import GRACE_SHARE
 from corral.mount.imagereport import guest_in
 from corral.mount.options import parse as parse_options
 from tests.support import proxmox
@@ -71,6 +73,13 @@ def test_fstab_gains_and_loses_only_the_lines_of_datastores():
     assert not fstab.has_exactly(text, [VMS])
     assert fstab.with_datastores(text, [VMS, ISO], ["lost=kill"]) == text
     assert fstab.with_datastores(text, [], []) == OTHERS
+
+
+def test_a_host_of_libvirt_gets_the_options_that_protected_guests_need():
+    platform = Platform(libvirt=Libvirt((9, 0), False, [], None))
+    (entry,) = fstab.entries(fstab.with_datastores("", [VMS], platform.mount_options))
+    options = parse_options(entry.options)
+    assert (options.kills, options.grace) == (True, int(ISOLATION_S * GRACE_SHARE))
 
 
 def test_an_edit_of_a_line_stays_until_its_table_changes():
