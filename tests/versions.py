@@ -70,9 +70,6 @@ def main(which: str, *arguments: str) -> int:
     run = f"Python {version[0]}.{version[1]} with the {which} versions of the libraries"
     if version not in found:
         raise SystemExit(f"{run} cannot run: install this Python with its module venv")
-    if not versions and version == sys.version_info[:2]:
-        print(f"SKIPPED {run}: no newer Python is installed, and `make test` uses this one")
-        return 0
     print(run, flush=True)
     is_short = arguments == ("--short",)
     tests = ("-m", "not slow", *SHORT[which]) if is_short else arguments or TESTS
