@@ -4,9 +4,10 @@ Imports take most of the time of a short command, and a large part of the time o
 still a child of the process that asks for it, with its own descriptors, session, limits, environment and command line.
 For that, each process has a template among its own children, which clones itself with CLONE_PARENT.
 
-A fork does not prove that a program imports what it needs, and it starts sooner than a new Python. So the tests with
-the marker `real_starts` fork only the commands of `run`, and LONG=1 forks nothing. A start is also real if its caller
-has something that a fork could not take from its request, such as another namespace or user.
+A fork does not prove that a program imports what it needs, and it starts sooner than a new Python. All forks also have
+the same hashes of strings, so their sets have the same order. So the tests with the marker `real_starts` fork only the
+commands of `run`, and LONG=1 forks nothing. A start is also real if its caller has something that a fork could not take
+from its request, such as another namespace or user.
 """
 
 import asyncio

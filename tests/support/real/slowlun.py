@@ -26,8 +26,10 @@ class Control(ctypes.Structure):
 @contextmanager
 def slow_lun(path: Path, size: int, latency_ns: int = 0) -> Iterator[Control]:
     """Makes `path` a LUN of `size` bytes of zeros. Only the written parts need memory."""
-    if os.geteuid() or not os.path.exists("/dev/fuse") or shutil.which("gcc") is None:
-        raise SkipTest("a LUN with a latency needs root, /dev/fuse and gcc")
+    needs = {"root": os.geteuid() == 0, "/dev/fuse": os.path.exists("/dev/fuse"), "gcc": shutil.which("gcc")}
+    for need, is_met in needs.items():
+        if not is_met:
+            raise SkipTest(f"needs {need}")
     with tempfile.TemporaryDirectory(prefix="corral-lun-") as directory, open(f"{directory}/control", "w+b") as file:
         server, pipe = f"{directory}/slowlun", subprocess.PIPE
         subprocess.run(["gcc", "-O2", "-Wall", "-o", server, Path(__file__).with_suffix(".c")], check=True)
