@@ -2,7 +2,7 @@
 one node after the other restarts. The mounts stay, so a new process takes each over from an old one and its guardian.
 
 Only 0.2.0 shows a ledger with fewer tables, a mount that cannot clone a whole file, and clones and quotas beside a
-mount whose blocks have no fsid. The long form adds 0.3.0, with a datastore whose LUN names no cluster.
+mount whose blocks have no fsid. Only 0.3.0 shows a datastore whose LUN names no cluster.
 """
 
 import fcntl
@@ -39,7 +39,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.fuse]
 RESTARTED, FAILED, OLD = NODES
 
 
-@pytest.fixture(scope="module", params=sized([V0_2, NEWEST], [V0_2, V0_3, NEWEST]), ids=str)
+@pytest.fixture(scope="module", params=[V0_2, V0_3, NEWEST], ids=str)
 def cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """Yields three nodes that run the release, while this version is installed."""
     cluster = Cluster(request.param, tmp_path_factory.mktemp("in-place"))
@@ -138,7 +138,7 @@ def test_both_versions_share_images_quotas_a_grow_and_a_freeze(cluster: Cluster)
 
 
 @pytest.mark.parametrize("writer", [OLD, RESTARTED])
-@pytest.mark.parametrize("cluster", sized([V0_2], [V0_2, V0_3]), ids=str, indirect=True)
+@pytest.mark.parametrize("cluster", [V0_2, V0_3], ids=str, indirect=True)
 def test_an_old_mount_clones_only_a_file_that_stays_as_it_is(
     cluster: Cluster, writer: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
