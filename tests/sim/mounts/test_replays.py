@@ -179,7 +179,6 @@ async def fail_with_a_removed_file(cluster):
     await cluster.work(3, b"synced")
     assert await blocks_in_use(cluster, 3) == before + 2
     cluster.kill(3)
-    await cluster.until(lambda: 2 in cluster.mounted[1].recovery.replayed, "the read-only mount to replay")
     return before + 1
 
 
@@ -196,10 +195,24 @@ def test_a_read_only_mount_replays_and_a_writer_tidies_up(writer_comes_later):
         if writer_comes_later:
             await cluster.unmount(2)
         expected = await fail_with_a_removed_file(cluster)
+        await cluster.until(lambda: 2 in cluster.mounted[1].recovery.replayed, "the read-only mount to replay")
         if writer_comes_later:
             await cluster.mount(2)
         await cluster.sleep(SECOND)
         assert await blocks_in_use(cluster, 2) == expected, "GFS-179"
+
+    run(body)
+
+
+def test_the_next_writer_frees_the_removed_files_if_the_first_one_unmounts_before_it_has():
+    async def body(cluster):
+        await cluster.mount(1, 2, 3)
+        expected = await fail_with_a_removed_file(cluster)
+        cluster.mounted[1]._tidy_up = lambda: None  # The unmount comes before the tidying has begun.
+        await cluster.work(2, b"later")
+        await cluster.unmount(1)
+        await cluster.sleep(SECOND)
+        assert await blocks_in_use(cluster, 2) == expected + 1, "GFS-179"
 
     run(body)
 

@@ -6,7 +6,8 @@ holds that glock, so it is granted only when the owner is gone. One member of a 
 read-only. The others rely on it, because a round finishes only when every member has ended its start.
 
 After the gate has opened, the mounts that may write add the slot's statfs changes to the totals, whichever comes first.
-One of them frees the unlinked files that failed nodes had open.
+The first of them frees the unlinked files that failed nodes had open. An unmount may interrupt that, and the others
+cannot tell. So the next one looks for such files again when the first one has left.
 
   GFS-13   Until the gate is open, nothing but journals is locked. The changes that a failed node made under its locks
            are on the disk only after every journal has been replayed. A node that read earlier would work with the old
@@ -69,6 +70,7 @@ class JournalRecovery:
         # Returns the mounts that may write, or raises ClusterError. None: all may.
         self.writers: Callable[[], Awaitable[set[MemberId]]] | None = None
         self._untidy: Round | None = None  # a round after which this mount tidies up, if it is the first writer
+        self._relies_on_another = False  # It has not looked for unlinked files since the last failure of a mount.
         self._stopped = False
         self._under_way: dict[int, list[Any]] = {}  # slot -> futures of the rounds that wait for its replay
 
@@ -139,7 +141,8 @@ class JournalRecovery:
         mount tries to merge the changes of a failed slot, because that is cheap, and the first one may be ending."""
         if round is None:
             self.scan_wanted = True
-        elif round.failed or self._is_newcomer(round):
+        elif round.failed or self._is_newcomer(round) or (round.left and self._relies_on_another):
+            self._relies_on_another |= bool(round.failed)
             self.unmerged.update(entry.slot for entry in round.failed)
             self._untidy = round
 
@@ -249,6 +252,7 @@ class JournalRecovery:
             if round is self._untidy:  # Otherwise there is a newer round, or the mount is ending.
                 self._untidy = None
                 self.scan_wanted |= is_first
+                self._relies_on_another &= not is_first
                 if is_first and self._is_newcomer(round):  # Read-only mounts may have replayed any journal.
                     self.unmerged.update(self._free_slots(round))
         while self.unmerged and changes.enter_nowait():

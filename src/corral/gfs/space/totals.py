@@ -2,8 +2,8 @@
 
 Each slot counts its own changes in a system file of its own, `statfs_change<slot>`, in the same transaction that takes
 or frees the blocks. So nodes do not compete for one lock whenever they create a file. From time to time, each node adds
-its changes to the file `statfs`, which all nodes read (commits.py). After a node has failed, the node that has replayed
-its journal adds them. The files do not count the blocks that grows have added, so a grow needs no transaction.
+its changes to the file `statfs`, which all nodes read (commits.py). After a node has failed, one of the other
+mounts adds them. The files do not count the blocks that grows have added, so a grow needs no transaction.
 """
 
 from typing import Final, final
