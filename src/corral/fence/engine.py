@@ -228,8 +228,7 @@ class FenceEngine:
         self._members = {member.node: member for member in round.member_ids}
         self._clean = event.clean
         assert self._me in self._members, "a round is started on its members only"
-        for member in round.member_ids:
-            self._ledger.joined(NodeIncarnation(member.node, member.incarnation))
+        self._ledger.joined(NodeIncarnation(member.node, member.incarnation) for member in round.member_ids)
         joined = {member.node for member in round.joined}
         self._order = turn_order(round, event.witnesses)
         wanted = self._wanted = self._round_victims(event)

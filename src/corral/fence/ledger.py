@@ -1,4 +1,4 @@
-"""The incarnations that can do no harm any more: facts, and a history for operators.
+"""The incarnations that can do no harm any more: facts, and a history for operators and programs.
 
 Invariants
   FENCE-6  A fact never changes: the first fact that arrives about a victim stays. A fact about incarnation 0, which
@@ -7,6 +7,7 @@ Invariants
            no longer counts.
 """
 
+from collections.abc import Iterable
 from typing import Final, final
 
 from corral.api.fence import NodeFenced
@@ -22,7 +23,8 @@ class Ledger:
 
     def __init__(self) -> None:
         self._facts: dict[NodeIncarnation, VictimDone] = {}
-        self._history: dict[NodeIncarnation, VictimDone] = {}  # decides nothing
+        self._history: dict[NodeIncarnation, VictimDone] = {}
+        self._members: frozenset[NodeIncarnation] = frozenset()
 
     def __contains__(self, victim: NodeIncarnation) -> bool:
         return victim in self._facts
@@ -47,17 +49,19 @@ class Ledger:
         since."""
         self._facts.pop(victim, None)
 
-    def joined(self, member: NodeIncarnation) -> None:
-        """Makes the fact about a member history. The others fence a newcomer that has missed the proposal of its first
-        view. If it still runs, a version without Capability.FENCED_JOINS joins with the same incarnation."""
-        fact = self._facts.pop(member, None)
-        if fact is not None:
-            self.recall([fact])
+    def joined(self, members: Iterable[NodeIncarnation]) -> None:
+        """Forgets the fences of the members of a round, also in the history, from which programs learn that a host is
+        off. The others fence a newcomer that has missed the proposal of its first view. If it still runs, a version
+        without Capability.FENCED_JOINS joins with the same incarnation."""
+        self._members = frozenset(members)
+        for member in self._members:
+            self._facts.pop(member, None)
+            self._history.pop(member, None)
 
     def recall(self, facts: list[VictimDone]) -> None:
-        """Adds history, such as that from before this node joined. It is for operators and decides nothing."""
+        """Adds history, such as that from before this node joined. It spares no victim its fence."""
         for fact in facts:
-            if len(self._history) < HISTORY_MAX:
+            if len(self._history) < HISTORY_MAX and fact.victim not in self._members:
                 self._history.setdefault(fact.victim, fact)
 
     def recent(self, count: int) -> list[VictimDone]:

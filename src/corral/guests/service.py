@@ -127,7 +127,17 @@ class Service:
         incarnations = {node.id: node.incarnation for node in members.nodes if node.incarnation is not None}
         self._incarnation = incarnations.get(members.me, self._incarnation)
         self._engine.saw(incarnations, is_quorate=members.quorate)
+        self._note_fences(())
         self._due.set()
+
+    def _note_fences(self, fences: Sequence[corral.Fenced]) -> None:
+        """Remembers the hosts that were switched off. A fenced incarnation that is a member was not (FENCE-32)."""
+        for fence in fences:
+            if fence.proof in OFF_PROOFS:
+                self._off[fence.node] = max(fence.incarnation, self._off.get(fence.node, 0))
+        for node in self._members.nodes:
+            if node.incarnation is not None and node.incarnation <= self._off.get(node.id, 0):
+                self._off.pop(node.id, None)
 
     def label(self, node: int) -> str:
         return next((each.name for each in self._members.nodes if each.id == node and each.name), f"node {node}")
@@ -290,9 +300,7 @@ class Service:
         await self._note_running(records, seen)
         now = self.machine.clock()
         host, members, fences = await self._cluster.host(), await self._cluster.members(), await self._cluster.fences()
-        for fence in fences:
-            if fence.proof in OFF_PROOFS:
-                self._off[fence.node] = max(fence.incarnation, self._off.get(fence.node, 0))
+        self._note_fences(fences)
         is_current = host.has_lease and members.active and self._members.active and members.epoch == self._members.epoch
         if await self._judge_halted(records, read_at, fences, is_current=is_current):
             return True

@@ -307,6 +307,23 @@ async def a_forgotten_fence_continues_no_guest_that_was_unprotected(world):
     assert len(world.with_qemu("g")) == 1
 
 
+async def the_fence_of_an_incarnation_that_joins_afterwards_ends_no_guest(world):
+    """FENCE-32. An operator has confirmed the fence of a newcomer that was only cut off, and has an earlier version."""
+    host = world.hosts[1]
+    await world.add_guest("other", 2)
+    with faults.corrald_restarts(world, host):
+        await asyncio.sleep(5)
+        world.history.append(Fenced(1, host.incarnation + 1, "manual", 0))
+        await asyncio.sleep(35)
+    await asyncio.sleep(5)
+    assert world.members[1] == world.history.pop().incarnation  # corrald forgets the fence.
+    await world.add_guest("g", 1)
+    with faults.corrald_restarts(world, host):
+        await asyncio.sleep(20)
+    await asyncio.sleep(20)
+    assert (len(world.starts), [each.node for each in world.records["g"].runners]) == (2, [1]), "GUEST-1"
+
+
 async def an_old_definition_that_was_never_seen_starts_no_old_image(world):
     host = world.hosts[1]
     for name in ("forced", "corrected"):
@@ -612,6 +629,7 @@ STORIES = (
     an_interrupted_migration_frees_its_destination,
     a_start_just_after_a_stop_counts,
     a_forgotten_fence_continues_no_guest_that_was_unprotected,
+    the_fence_of_an_incarnation_that_joins_afterwards_ends_no_guest,
     an_old_definition_that_was_never_seen_starts_no_old_image,
     a_restart_does_not_trust_a_definition_that_was_not_read,
     a_crash_after_an_unrecorded_snapshot_or_merge_needs_no_operator,

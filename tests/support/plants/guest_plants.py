@@ -44,7 +44,7 @@ class Plant(NamedTuple):
 
 
 PLANTS = (
-    Plant("a_removed_key_counts_as_off", "GUEST-1", Service, "_step", "fence.proof in OFF_PROOFS", "True", None, 3),
+    Plant("a_removed_key_counts_as_off", "GUEST-1", Service, "_note_fences", "in OFF_PROOFS", "", None, 3),
     Plant("the_wait_is_too_short", "GUEST-1", Restarter, "_end_of", "ends_after <=", "ends_after / 2 <=", None, 3),
     Plant(
         "the_keeper_does_not_halt", "GUEST-1", Keeper, "guard", "self._halt_or_resume(entries)", "pass",

@@ -69,10 +69,22 @@ def test_a_victim_that_has_become_a_member_is_fenced_again() -> None:
     b.start(2, [ONE, TWO], [THREE])
     b.answer(True)
     b.start(3, [ONE, TWO, THREE], joined=[THREE])
-    assert [fact.victim for fact in b.engine.status(0).history] == [THREE]
     emitted = b.start(4, [ONE, TWO], [THREE])
     assert only(emitted, RunAttempt).victim == THREE
     assert RoundDone(4) not in emitted
+    assert not b.engine.status(0).history, "Programs would take the node for fenced."
+
+
+def test_the_history_of_a_peer_brings_no_fence_of_a_member() -> None:
+    """FENCE-32."""
+    b = bench(2)
+    b.start(2, [ONE, TWO], [], [TWO])
+    b.receive(1, HistoryReply(2, [done()]))
+    b.start(3, [ONE, TWO, THREE], joined=[THREE])
+    assert not b.engine.status(0).history
+    b.receive(1, HistoryReply(3, [done()]))
+    b.receive(1, done())
+    assert not b.engine.status(0).history
 
 
 def test_the_lowest_id_fences_and_notifies_all_members() -> None:
