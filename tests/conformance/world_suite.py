@@ -361,6 +361,19 @@ async def an_address_without_listener_refuses(lab: Laboratory) -> None:
 
 
 @check
+async def a_connect_tells_when_it_has_reached_a_listener(lab: Laboratory) -> None:
+    server, client = lab.world(1), lab.world(2)
+    listener = await server.network.listen(f"{lab.host}:0", lambda connection: Recorder())
+    calls: list[None] = []
+    connection = await client.network.connect(listener.address, 1, Recorder(), reached=lambda: calls.append(None))
+    connection.close()
+    listener.close()
+    with pytest.raises(ConnectionRefusedError):
+        await client.network.connect(listener.address, 1, Recorder(), reached=lambda: calls.append(None))
+    assert len(calls) == 1
+
+
+@check
 async def the_wrong_node_is_an_error_but_no_refusal(lab: Laboratory) -> None:
     server, client = lab.world(1), lab.world(2)
     reached: list[Connection] = []

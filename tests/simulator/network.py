@@ -15,12 +15,13 @@ from typing import Any, Final
 
 from corral.base.endpoints import bare, host_of, split
 from corral.base.ids import NodeId
+from corral.base.time import FOREVER
 from corral.base.world import Connection, ConnectionHandler, DatagramSocket, Listener
 from tests.simulator import tcp
 from tests.simulator.connection import SimConnection, join
 from tests.simulator.knobs import Knobs
 from tests.simulator.links import Cut, LaidRule, Rule, SimLink
-from tests.simulator.loop import DEAD, RUNNING, Scheduler
+from tests.simulator.loop import DEAD, RUNNING, Scheduler, SimHandle
 from tests.simulator.process import BareMachine, Process
 from tests.simulator.trace import Trace
 
@@ -32,9 +33,10 @@ DROP: Final = "drop"
 REJECT: Final = "reject"
 DATAGRAM_MAX: Final = 65_507
 HANDSHAKE_TRIPS: Final = 2  # TCP and TLS 1.3
-# The bytes of the flights of TLS, as measured with OpenSSL 3.0 and the certificates of a cluster.
-CLIENT_HELLO: Final = 517
-SERVER_CERTIFICATE: Final = 1300
+# The bytes of the flights of TLS, with the certificates of a cluster and OpenSSL 3.5. Its key shares for ML-KEM add
+# about 1000 bytes to each of the first two, so these have a full packet.
+CLIENT_HELLO: Final = 1451
+SERVER_CERTIFICATE: Final = 2323
 CLIENT_CERTIFICATE: Final = 1100
 GREETING: Final = 42
 
@@ -263,7 +265,8 @@ class SimDatagramSocket:
 
 class ConnectionAttempt:
     """One connection attempt. On links without a rule it is one trip to the listener and one back. Otherwise it has the
-    packets of Linux: SYN and SYN-ACK, each repeated after 1, 2 and 4 s, and then the flights of TLS."""
+    packets of Linux: SYN and SYN-ACK, each repeated after 1, 2 and 4 s, and then the flights of TLS. Each end
+    takes its first round trip from that, so a late handshake makes the time-outs of TLS long too."""
 
     def __init__(
         self,
@@ -275,6 +278,7 @@ class ConnectionAttempt:
         future: "asyncio.Future[SimConnection]",
         source: str,
         segment_size: int,
+        reached: Callable[[], None],
     ) -> None:
         self._fabric = fabric
         self._scheduler = fabric.scheduler
@@ -283,6 +287,7 @@ class ConnectionAttempt:
         self._node = node
         self._handler = handler
         self._future = future
+        self._reached = reached
         self._key = fabric.resolve(process.machine, address)
         self._link = fabric.route(process.machine, self._key[0], bare(host_of(source)))
         self._back = fabric.link(self._link.target, self._link.source)
@@ -291,7 +296,9 @@ class ConnectionAttempt:
         self._over = False
         self._segment_size = segment_size
         self._sockets: tuple[tcp.Socket, tcp.Socket] | None = None
-        self._has_answered = False  # The listener's kernel has seen a SYN.
+        self._syn_sent_at = 0  # of the newest SYN that has arrived, whose timestamp each SYN-ACK echoes
+        self._time_outs = 0  # of the SYN-ACK
+        self._answer_timer: SimHandle | None = None
         self._timeout = self._scheduler.after(
             fabric.knobs.connect_timeout,
             self._fail,
@@ -302,7 +309,7 @@ class ConnectionAttempt:
         if self._over:
             return
         if self._link.rules or self._back.rules:
-            self._repeat(self._link, self._syn_arrives, tcp.SYN_RTO)
+            self._send_syn(tcp.SYN_RTO)
         else:
             self._scheduler.after(self._link.latency() * HANDSHAKE_TRIPS, self._at_listener)
 
@@ -354,6 +361,7 @@ class ConnectionAttempt:
         elif self._is_stranger(listener):
             self._refuse_stranger()
         else:
+            self._reached()
             self._in_listener(listener, self._accept)
 
     # --- packet by packet ---
@@ -362,28 +370,42 @@ class ConnectionAttempt:
         if (delay := link.judge(0)) >= 0:
             self._scheduler.after(delay, then)
 
-    def _repeat(self, link: SimLink, then: Callable[[], None], pause: int) -> None:
+    def _send_syn(self, pause: int) -> None:
         if not self._over and self._sockets is None:
-            self._send(link, then)
-            self._scheduler.after(pause, self._repeat, link, then, 2 * pause)
+            self._send(self._link, partial(self._syn_arrives, self._scheduler.now))
+            self._scheduler.after(pause, self._send_syn, 2 * pause)
 
-    def _syn_arrives(self) -> None:
+    def _syn_arrives(self, sent_at: int) -> None:
         if self._over or self._sockets is not None or self._is_silent():
             return
+        self._syn_sent_at = sent_at
         if (listener := self._listener()) is None:
             self._send(self._back, partial(self._fail, self._refusal()))
-        elif self._has_answered:
-            self._send(self._back, partial(self._begin_tls, listener))
         else:
-            self._has_answered = True
-            self._repeat(self._back, partial(self._begin_tls, listener), tcp.SYN_RTO)
+            self._answer(listener, self._time_outs)
 
-    def _begin_tls(self, listener: SimListener) -> None:
+    def _answer(self, listener: SimListener, time_outs: int) -> None:
+        """The answer to a repeated SYN puts the timer off (`tcp_check_req`), so the two seldom give two chances."""
+        if self._answer_timer is not None:
+            self._answer_timer.cancel()
         if not self._over and self._sockets is None:
-            self._sockets = tcp.pair(self._process, self._link, listener.process, self._back, self._segment_size)
-            self._sockets[0].write(CLIENT_HELLO, partial(self._hello_arrives, listener))
+            self._send(self._back, partial(self._begin_tls, listener, self._syn_sent_at, self._scheduler.now))
+            self._time_outs, pause = time_outs, tcp.on_wheel(tcp.SYN_RTO << time_outs)
+            self._answer_timer = self._scheduler.after(pause, self._answer, listener, time_outs + 1)
 
-    def _hello_arrives(self, listener: SimListener) -> None:
+    def _begin_tls(self, listener: SimListener, syn_sent_at: int, answered_at: int) -> None:
+        if not self._over and self._sockets is None:
+            self._reached()
+            now = self._scheduler.now
+            self._sockets = tcp.pair(self._process, self._link, listener.process, self._back, self._segment_size)
+            self._sockets[0].begin_with(now - syn_sent_at)
+            delay = self._link.judge(0) if self._link.rules else self._link.low  # of the last packet of TCP's handshake
+            acknowledged_at = FOREVER if delay < 0 else now + delay
+            self._sockets[0].write(CLIENT_HELLO, partial(self._hello_arrives, listener, answered_at, acknowledged_at))
+
+    def _hello_arrives(self, listener: SimListener, answered_at: int, acknowledged_at: int) -> None:
+        assert self._sockets is not None
+        self._sockets[1].begin_with(min(acknowledged_at, self._scheduler.now) - answered_at)
         if self._fabric.listeners.get(self._key) is listener:
             self._in_listener(listener, self._show_certificate)
         else:
@@ -478,12 +500,19 @@ class SimNetwork:
         return SimListener(fabric, process, keys, f"{host_of(address)}:{port}", accept)
 
     async def connect(
-        self, address: str, node: NodeId, handler: ConnectionHandler, *, source: str = "", small_packets: bool = False
+        self,
+        address: str,
+        node: NodeId,
+        handler: ConnectionHandler,
+        *,
+        source: str = "",
+        small_packets: bool = False,
+        reached: Callable[[], None] = lambda: None,
     ) -> Connection:
         self._process.check_alive()
         future: asyncio.Future[SimConnection] = asyncio.get_running_loop().create_future()
         size = tcp.SMALL_SEGMENT if small_packets else tcp.SEGMENT
-        attempt = ConnectionAttempt(self._fabric, self._process, address, node, handler, future, source, size)
+        attempt = ConnectionAttempt(self._fabric, self._process, address, node, handler, future, source, size, reached)
         attempt.start()
         try:
             return await future

@@ -117,6 +117,11 @@ class Socket:
 
     # --- called by the owner ---
 
+    def begin_with(self, round_trip: int) -> None:
+        """Sets the first sample, which the handshake gives."""
+        self._round_trip, self._margin = 0, RTO_MIN
+        self._measure(round_trip)
+
     def write(self, size: int, then: Then) -> None:
         """Calls `then` when the peer's kernel has these bytes and all earlier ones. Writes that have to wait share
         packets."""
@@ -376,5 +381,5 @@ def pair(one: Process, link: SimLink, other: Process, back: SimLink, segment: in
     here, there = Socket(one, link, segment), Socket(other, back, segment)
     here.peer, there.peer = there, here
     for end in (here, there):
-        end._measure(link.low + back.low)
+        end.begin_with(link.low + back.low)
     return here, there

@@ -116,12 +116,20 @@ class Network(Protocol):
         instance by another name, is no error; a connection to it then reaches either."""
 
     async def connect(
-        self, address: str, node: NodeId, handler: ConnectionHandler, *, source: str = "", small_packets: bool = False
+        self,
+        address: str,
+        node: NodeId,
+        handler: ConnectionHandler,
+        *,
+        source: str = "",
+        small_packets: bool = False,
+        reached: Callable[[], None] = lambda: None,
     ) -> Connection:
         """Raises ConnectionRefusedError if no process listens there, which means that the peer's process is gone.
         Raises another OSError for every other failure, also when the peer's certificate does not name `node` of this
         cluster. The connection comes from the host of `source`, an address at which this process listens, if that is
-        possible. With `small_packets` it avoids large packets in both directions, if the transport can."""
+        possible. With `small_packets` it avoids large packets in both directions, if the transport can.
+        `reached()` is called when the peer's kernel has answered, and TLS begins."""
 
     async def datagrams(
         self, address: str, deliver: Callable[[str, bytes], None], *, beside: Sequence[DatagramSocket] = ()

@@ -4,7 +4,8 @@ The routes are tried in their order, each a little later than the one before, an
 link that drops packets delays a connection only by that little. (RFC 8305 does the same with the addresses of a host.)
 The first attempt that succeeds ends the others. A route whose attempt fails is tried again after a pause.
 
-  COMM-16 The next connection on a route on which messages have stalled has small packets, and no other one has.
+  COMM-16 The next connection on a route on which messages or TLS have stalled has small packets, and no other one
+          that carries a session has.
 """
 
 from typing import Final, final
@@ -22,25 +23,27 @@ ERRORS_MAX: Final = 32  # far more than the routes of a contact
 class _Try:
     """One route. `at` is the time of its next attempt or, while `attempt` is under way, the end of that attempt."""
 
-    __slots__ = ("at", "attempt", "refused", "route", "tried")
+    __slots__ = ("at", "attempt", "reached", "refused", "route", "tried")
 
     def __init__(self, route: Route, at: Instant) -> None:
         self.route = route
         self.at = at
         self.attempt = 0
         self.tried = False
+        self.reached = 0  # the last attempt that the peer's kernel has answered
         self.refused = False  # the result of the last attempt
 
 
 @final
 class Dialer:
     """The owner calls `tick` at `deadline`. `backoff` is the next pause.
-    `errors` has the last failure for each address. `stalled` is the address at which messages have stalled, until a
-    session is connected there again."""
+    `errors` has the last failure for each address. `stalled` is the address at which messages or TLS have stalled,
+    until a session is connected there again."""
 
-    def __init__(self, shared: Shared, node: NodeId) -> None:
+    def __init__(self, shared: Shared, node: NodeId, *, only_probes: bool) -> None:
         self._shared = shared
         self._node = node
+        self._only_probes = only_probes  # A probe needs no speed, and must report a stall that large packets cause.
         self._tries: list[_Try] = []
         self.backoff = shared.limits.backoff_min_ns
         self.deadline: Instant = FOREVER
@@ -72,6 +75,11 @@ class Dialer:
         pause = min(self.backoff, limits.reconnect_max_ns if urgent else limits.backoff_max_ns)
         self.backoff = 2 * pause
         return pause
+
+    def reached(self, attempt: int) -> None:
+        each = self._find(attempt)
+        if each is not None:
+            each.reached = attempt
 
     def connected(self, attempt: int) -> Route | None:
         """Ends all other attempts and returns the route of this one, or None if it is not under way here."""
@@ -117,6 +125,8 @@ class Dialer:
         for each in self._tries:
             if each.attempt and now >= each.at:
                 self._shared.out.append(Abandon(each.attempt))
+                if each.reached == each.attempt:  # The handshake of OpenSSL 3.5 has full packets.
+                    self.stalled = each.route.address
                 limit_ms = self._shared.limits.handshake_ns // MILLISECOND
                 self.failed(now, each.attempt, False, f"{each.route.address} did not answer within {limit_ms} ms")
         self.again(now, urgent)
@@ -135,5 +145,6 @@ class Dialer:
                 each.at = now + self._shared.limits.handshake_ns
                 each.tried = True
                 source, address = each.route
-                self._shared.out.append(Connect(each.attempt, address, self._node, source, address == self.stalled))
+                is_small = self._only_probes or address == self.stalled
+                self._shared.out.append(Connect(each.attempt, address, self._node, source, is_small))
             self.deadline = min(self.deadline, each.at)

@@ -177,6 +177,11 @@ class CommEngine:
 
     # --- connections we make ------------------------------------------------------------------------------------------
 
+    def reached(self, attempt: int) -> None:
+        """The peer's kernel has answered a Connect, and TLS begins."""
+        for session in self._sessions():
+            session.reached(attempt)
+
     def connected(self, now: Instant, attempt: int, connection: int, half: bytes) -> None:
         """A Connect succeeded; `half` is KEY_HALF fresh random bytes."""
         for session in self._sessions():

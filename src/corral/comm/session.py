@@ -90,7 +90,7 @@ class SessionEngine:
         # Connecting.
         self.via = ""  # the peer's address on the link of the newest connection; empty if the caller has not sent it
         self._refusal = 0  # the code of the peer's last REFUSE, until it welcomes us
-        self._dialer = Dialer(shared, peer.node)
+        self._dialer = Dialer(shared, peer.node, only_probes=not self.caller)
         self._detours = Detours()
         self._route: Route | None = None  # of the newest connection that we have made
         self._hint: Route | None = None  # from a probe of the peer, whose addresses may have changed while we were away
@@ -418,6 +418,9 @@ class SessionEngine:
         self._dialer.stop()
         if not self.peer.serial:
             self._dial(now, self._shared.limits.handshake_ns)
+
+    def reached(self, attempt: int) -> None:
+        self._dialer.reached(attempt)
 
     def connected(self, now: Instant, attempt: int, connection: int, half: bytes) -> bool:
         """An attempt succeeded. False: the connection is not needed, and the runner must close the connection."""

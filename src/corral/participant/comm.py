@@ -15,6 +15,7 @@ the only tasks are connection attempts, and that which opens further listeners.
 import asyncio
 import logging
 from collections.abc import Callable
+from functools import partial
 from typing import Final, final
 
 from corral.api.comm import PeerDown, PeerUp
@@ -338,10 +339,11 @@ class NativeComm:
         return _Wire(self, number)
 
     async def _dial(self, action: Connect) -> None:
-        wire = self._wire()
+        wire, network = self._wire(), self._world.network
+        source, is_small, reached = action.source, action.small_packets, partial(self._engine.reached, action.attempt)
         try:
-            connection = await self._world.network.connect(
-                action.address, action.node, wire, source=action.source, small_packets=action.small_packets
+            connection = await network.connect(
+                action.address, action.node, wire, source=source, small_packets=is_small, reached=reached
             )
         except (OSError, ValueError) as error:  # ValueError: the address that a peer announced is invalid
             self._dials.pop(action.attempt, None)

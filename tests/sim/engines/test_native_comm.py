@@ -193,6 +193,7 @@ def test_after_a_stall_a_session_passes_a_port_that_drops_large_packets() -> Non
             for side in members:
                 assert side.payloads() == [bytes(60_000)], "COMM-16"
                 assert [type(change) for change in side.changes()] == [PeerUp, PeerDown, PeerUp]
+            sim.network.heal()
             await sender.call(lambda: sender.comm.end_session(receiver.me, "for a test"))
             await asyncio.sleep(1)
             assert segments(sender) == [tcp.SEGMENT], "COMM-16"
@@ -203,6 +204,30 @@ def test_after_a_stall_a_session_passes_a_port_that_drops_large_packets() -> Non
 @caught_by("COMM-16", test_after_a_stall_a_session_passes_a_port_that_drops_large_packets)
 def test_plant_a_stall_is_forgotten(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(SessionEngine, "_stalled", lambda self: None)
+
+
+@pytest.mark.parametrize("restarts", [1, 2], ids=["caller", "called side"])
+def test_a_handshake_that_stalls_is_repeated_with_small_packets(restarts: int) -> None:
+    async def body(sim: Simulation, *members: Member) -> None:
+        sim.network.lay(Narrow(1300), ["n1"], ["n2"], both=True)
+        members[restarts - 1].process.kill()
+        await asyncio.sleep(1)
+        again = await member(sim, restarts, [3 - restarts], incarnation=2)
+        await asyncio.sleep(5)
+        assert [type(change) for change in again.changes()] == [PeerUp], "COMM-16"
+
+    two(body)
+
+
+def test_an_outage_leaves_no_small_packets() -> None:
+    async def body(sim: Simulation, one: Member, _: Member) -> None:
+        sim.network.partition(["n1"], ["n2"])
+        await asyncio.sleep(30)
+        sim.network.heal()
+        await asyncio.sleep(5)
+        assert segments(one) == [tcp.SEGMENT], "COMM-16"
+
+    two(body)
 
 
 def test_the_successor_of_a_process_that_hung_gets_full_packets() -> None:

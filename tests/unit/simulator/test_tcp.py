@@ -95,7 +95,7 @@ def test_a_connect_under_loss_is_as_slow_as_on_linux():
             await caller.connect()
         return (caller._sim.now - began) / SECOND
 
-    assert 0.31 / 2 < share(measure(Loss(0.3), dial, 200), over=2) < 0.31 * 2
+    assert share(measure(Loss(0.3), dial, 600), over=2) == pytest.approx(0.31, abs=0.05)
 
 
 @pytest.mark.parametrize(("cut", "connected"), [(0.5, 1), (1.5, 3)])

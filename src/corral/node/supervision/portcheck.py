@@ -332,8 +332,8 @@ class PortTests:
     async def _try(self, address: str, node: NodeId) -> str:
         limit = to_seconds(self._connect_ns())
         try:
-            async with asyncio.timeout(limit):
-                connection = await self._world.network.connect(address, node, _Silent())
+            async with asyncio.timeout(limit):  # With large packets, a wrong MTU would look like a firewall.
+                connection = await self._world.network.connect(address, node, _Silent(), small_packets=True)
         except TimeoutError:
             return f"no answer within {limit:g} s"
         except ConnectionRefusedError:

@@ -129,7 +129,14 @@ class RealNetwork:
         return listener
 
     async def connect(
-        self, address: str, node: NodeId, handler: ConnectionHandler, *, source: str = "", small_packets: bool = False
+        self,
+        address: str,
+        node: NodeId,
+        handler: ConnectionHandler,
+        *,
+        source: str = "",
+        small_packets: bool = False,
+        reached: Callable[[], None] = lambda: None,
     ) -> Connection:
         certificate, transport = self._present_certificate(), self._transport
         stream = MessageStream(self._turn, self._fatal, self.open_streams)
@@ -140,6 +147,7 @@ class RealNetwork:
                     if small_packets:
                         connect = getattr(transport.provider, "connect_with_small_packets", connect)
                     sock = connected(await connect(address, source))
+                reached()
                 context = certificate.client_context
                 await connect_tls(self._loop, sock, context, stream, transport.hang_up, server_side=False)
                 self._check_node(stream, address, node)
