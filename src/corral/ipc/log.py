@@ -4,7 +4,6 @@ An event has a stable code and typed fields. Programs decide by these, and the s
 part of a code before its dot is the kind of the entry, which is also its topic on the cluster's channel.
 """
 
-from collections.abc import Iterable
 from typing import Any, Final
 
 import msgspec
@@ -190,29 +189,28 @@ class ReturnDelayed(LogEvent, frozen=True, tag="link.return_delayed"):
         )
 
 
-class NetworkLinkChanged(LogEvent, frozen=True, tag="link.network"):
+class NetworkLinkEvent(LogEvent, frozen=True):
     node: NodeId
     link: int
     address: str
+
+    def subject(self, label: Label) -> str:
+        return f"link {self.link} to node {label(self.node)} ({self.address})"
+
+
+class NetworkLinkChanged(NetworkLinkEvent, frozen=True, tag="link.network"):
     up: bool
 
     def sentence(self, label: Label = str) -> str:
-        return f"link {self.link} to node {label(self.node)} ({self.address}) is {'up' if self.up else 'down'}"
+        return f"{self.subject(label)} is {'up' if self.up else 'down'}"
 
 
-class NetworkLinkChosen(LogEvent, frozen=True, tag="link.chosen"):
-    node: NodeId
-    link: int
-    address: str
-
+class NetworkLinkChosen(NetworkLinkEvent, frozen=True, tag="link.chosen"):
     def sentence(self, label: Label = str) -> str:
         return f"traffic to node {label(self.node)} moves to link {self.link} ({self.address})"
 
 
-class PacketLoss(LogEvent, frozen=True, tag="link.loss"):
-    node: NodeId
-    link: int
-    address: str
+class PacketLoss(NetworkLinkEvent, frozen=True, tag="link.loss"):
     state: str  # `lost` begins the warning, and `pass` or `unknown` ends it
     loss: float | None
 
@@ -221,13 +219,10 @@ class PacketLoss(LogEvent, frozen=True, tag="link.loss"):
             LOST: f"loses packets, {100 * (self.loss or 0):.1f} % in the last minutes; `corral health` names the host",
             PASS: "no longer loses packets",
         }.get(self.state, "is silent, so it is not known whether it still loses packets")
-        return f"link {self.link} to node {label(self.node)} ({self.address}) {news}"
+        return f"{self.subject(label)} {news}"
 
 
-class LargePackets(LogEvent, frozen=True, tag="link.large_packets"):
-    node: NodeId
-    link: int
-    address: str
+class LargePackets(NetworkLinkEvent, frozen=True, tag="link.large_packets"):
     state: str  # as in PacketLoss
     size: int
 
@@ -236,7 +231,7 @@ class LargePackets(LogEvent, frozen=True, tag="link.large_packets"):
             LOST: f"drops packets with {self.size} bytes of data, while small ones arrive; check the MTU of the switch",
             PASS: "carries large packets again",
         }.get(self.state, "cannot be tested, so it is not known whether it still drops large packets")
-        return f"link {self.link} to node {label(self.node)} ({self.address}) {news}"
+        return f"{self.subject(label)} {news}"
 
 
 class Listening(LogEvent, frozen=True, tag="link.listening"):
@@ -523,11 +518,11 @@ class NotGone(LogEvent, frozen=True, tag="participant.not_gone"):
         )
 
 
-def _coded(classes: Iterable[type[LogEvent]]) -> dict[str, type[LogEvent]]:
-    return {str(each.__struct_config__.tag): each for each in classes if each is not ParticipantEvent}
-
-
-EVENTS: Final = _coded(LogEvent.__subclasses__() + ParticipantEvent.__subclasses__())
+EVENTS: Final = {
+    str(each.__struct_config__.tag): each
+    for family in LogEvent.__subclasses__()
+    for each in family.__subclasses__() or [family]
+}
 
 
 class LogEntry(msgspec.Struct, frozen=True, array_like=True):
