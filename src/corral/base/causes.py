@@ -15,6 +15,12 @@ from corral.base.ids import MemberId, NodeId
 
 REPAIR: Final = "a repair"  # With these words, a mount begins the text of its wait for a damaged journal.
 HELD: Final = "it was repaired, and waits for an operator"  # A mount refuses to begin with these words (GFS-148).
+# These words follow an address in the error of a connection.
+HANDSHAKE_STALLS: Final = (
+    "accepts the connection, but the handshake stalls: probably the MTU of a switch port is too small, unless that "
+    "process hangs"
+)
+NO_LISTENER: Final = "no process listens"
 Label = Callable[[NodeId], str]  # `3` or `3 (gamma)`
 
 
@@ -279,6 +285,15 @@ class LinkCause(WaitCause, frozen=True):
 class NoConnection(LinkCause, frozen=True, tag="no_connection"):
     error: str
     provider: str = ""  # if it reports the node as present
+
+    @property
+    def stalls(self) -> bool:
+        return HANDSHAKE_STALLS in self.error
+
+    @property
+    def is_refused(self) -> bool:
+        """True if the host has answered that its corrald does not run."""
+        return NO_LISTENER in self.error
 
     def sentence(self, label: Label = str) -> str:
         return self.error + (f" ({self.provider} reports the node as present)" if self.provider else "")

@@ -10,6 +10,7 @@ The first attempt that succeeds ends the others. A route whose attempt fails is 
 
 from typing import Final, final
 
+from corral.base.causes import HANDSHAKE_STALLS
 from corral.base.ids import NodeId
 from corral.base.time import FOREVER, MILLISECOND, Instant, Nanoseconds
 from corral.comm.actions import Abandon, Connect
@@ -30,7 +31,7 @@ class _Try:
         self.at = at
         self.attempt = 0
         self.tried = False
-        self.reached = 0  # the last attempt that the peer's kernel has answered
+        self.reached = False  # The peer's kernel has answered the present attempt.
         self.refused = False  # the result of the last attempt
 
 
@@ -79,7 +80,7 @@ class Dialer:
     def reached(self, attempt: int) -> None:
         each = self._find(attempt)
         if each is not None:
-            each.reached = attempt
+            each.reached = True
 
     def connected(self, attempt: int) -> Route | None:
         """Ends all other attempts and returns the route of this one, or None if it is not under way here."""
@@ -125,10 +126,11 @@ class Dialer:
         for each in self._tries:
             if each.attempt and now >= each.at:
                 self._shared.out.append(Abandon(each.attempt))
-                if each.reached == each.attempt:  # The handshake of OpenSSL 3.5 has full packets.
+                if each.reached:  # The handshake of OpenSSL 3.5 has full packets.
                     self.stalled = each.route.address
                 limit_ms = self._shared.limits.handshake_ns // MILLISECOND
-                self.failed(now, each.attempt, False, f"{each.route.address} did not answer within {limit_ms} ms")
+                cause = HANDSHAKE_STALLS if each.reached else f"did not answer within {limit_ms} ms"
+                self.failed(now, each.attempt, False, f"{each.route.address} {cause}")
         self.again(now, urgent)
 
     def _find(self, attempt: int) -> _Try | None:
@@ -143,7 +145,7 @@ class Dialer:
             if not each.attempt and now >= each.at:
                 each.attempt = self._shared.next_attempt()
                 each.at = now + self._shared.limits.handshake_ns
-                each.tried = True
+                each.tried, each.reached = True, False
                 source, address = each.route
                 is_small = self._only_probes or address == self.stalled
                 self._shared.out.append(Connect(each.attempt, address, self._node, source, is_small))

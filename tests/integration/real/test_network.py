@@ -566,7 +566,7 @@ def test_a_server_that_never_answers_is_a_timeout_not_a_refusal(
     async def body(bench: Bench) -> None:
         with socket.create_server(("127.0.0.1", 0)) as silent:
             address = f"127.0.0.1:{silent.getsockname()[1]}"
-            with pytest.raises(TimeoutError, match="did not answer within"):
+            with pytest.raises(TimeoutError, match=r"accepts the connection, but the handshake stalls: .* MTU"):
                 await bench.world(2).network.connect(address, 1, Recorder())
 
     on_loop(tmp_path, body)

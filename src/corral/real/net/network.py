@@ -19,6 +19,7 @@ from functools import partial
 from typing import Any, Final, final
 
 from corral.api.transport import Listening
+from corral.base.causes import HANDSHAKE_STALLS
 from corral.base.ids import NodeId
 from corral.base.time import Instant
 from corral.base.world import DEFAULT_TRANSPORT, Connection, ConnectionHandler, DatagramSocket, Listener
@@ -140,6 +141,7 @@ class RealNetwork:
     ) -> Connection:
         certificate, transport = self._present_certificate(), self._transport
         stream = MessageStream(self._turn, self._fatal, self.open_streams)
+        cause = f"did not answer within {HANDSHAKE_SECONDS:g} s: is it reachable?"
         try:
             async with asyncio.timeout(HANDSHAKE_SECONDS):
                 with transport.blaming("connect"):
@@ -147,6 +149,7 @@ class RealNetwork:
                     if small_packets:
                         connect = getattr(transport.provider, "connect_with_small_packets", connect)
                     sock = connected(await connect(address, source))
+                cause = HANDSHAKE_STALLS
                 reached()
                 context = certificate.client_context
                 await connect_tls(self._loop, sock, context, stream, transport.hang_up, server_side=False)
@@ -162,9 +165,7 @@ class RealNetwork:
                 self._check_node(stream, address, node)  # The trust may have changed during the wait.
         except TimeoutError:
             stream.refuse("timed out")
-            raise TimeoutError(
-                errno.ETIMEDOUT, f"{address} did not answer within {HANDSHAKE_SECONDS:g} s: is it reachable?"
-            ) from None
+            raise TimeoutError(errno.ETIMEDOUT, f"{address} {cause}") from None
         except BaseException as error:
             stream.refuse("not connected")
             if isinstance(error, ssl.SSLError):

@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from typing import Any, Final, final
 
 from corral.api.transport import Warn
+from corral.base.causes import NO_LISTENER
 from corral.base.endpoints import bare, host_of
 from corral.config.providers import NoSettings
 from corral.real.net import address as addresses
@@ -94,7 +95,7 @@ class TcpTransport:
                 # The event loop writes a text of its own, which does not contain the reason.
                 reason = os.strerror(failure.errno) if failure.errno else str(failure)
                 raise OSError(failure.errno, f"{address}: {reason}")
-        raise ConnectionRefusedError(errno.ECONNREFUSED, f"no process listens on {address}")
+        raise ConnectionRefusedError(errno.ECONNREFUSED, f"{NO_LISTENER} on {address}")
 
     def _bind_source(self, sock: socket.socket, source: str, target: str) -> None:
         """Lets a connection come from our host on its link. The kernel might choose another address of the interface,
