@@ -104,7 +104,7 @@ class LocalMember:
         self._first_epoch = EPOCH_MAX  # of the first promise of this incarnation
         self._open_promises: Final = OpenPromises(me)
         self._held_elsewhere = NO_VIEW  # a quorate view that a peer has accepted, whose record was not newer than ours
-        self._promised_members: tuple[NodeIncarnation, ...] = ()
+        self.promised_members: tuple[NodeIncarnation, ...] = ()
         self._attachment = b""
         self._left_cleanly = False
         self._lease_unused = False
@@ -286,7 +286,7 @@ class LocalMember:
 
     def promise(self, view_id: ViewId, members: tuple[NodeIncarnation, ...]) -> None:
         self.persist(PromisedView(view_id))  # asserts CMAN-4
-        self._promised_members = members
+        self.promised_members = members
         self._first_epoch = min(self._first_epoch, view_id.epoch)
         self.stopped = True
         self.out.emit.append(StopServices(view_id))
@@ -296,7 +296,7 @@ class LocalMember:
         assert len(event.data) <= ATTACHMENT_MAX
         if event.id != self.state.promised or not self.willing:
             return None  # a newer promise will emit StopServices again
-        if any(map(self.kept_out.is_refused_here, self._promised_members)) and self.kept_out.all_explain:
+        if any(map(self.kept_out.is_refused_here, self.promised_members)) and self.kept_out.all_explain:
             self.kept_out.explain()
             return Nack(event.id.epoch, event.id, WAIT)  # FENCE-12: the agent began while the promise was written
         self._attachment = event.data

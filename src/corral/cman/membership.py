@@ -240,6 +240,11 @@ class MembershipEngine:
         return self._local.newest
 
     @property
+    def promised_members(self) -> tuple[NodeIncarnation, ...]:
+        """The members of the newest proposal that this node has promised."""
+        return self._local.promised_members
+
+    @property
     def votes(self) -> bool:
         return not self._local.quiet
 
