@@ -4,7 +4,7 @@ Each check covers all pairs of nodes on one link. If one node is in all of these
 """
 
 from collections.abc import Collection, Iterator
-from typing import Final
+from typing import Final, NamedTuple
 
 from corral.base.capabilities import Capability
 from corral.base.ids import NodeId
@@ -21,73 +21,74 @@ PAIRS_SHOWN: Final = 3
 HINT_SHARE: Final = 1 / 3  # A pair without a warning helps to find the host if it has this part of the worst loss.
 
 Pair = tuple[NodeId, NodeId]
-Reports = list[tuple[Pair, NetworkLink]]  # Both ends of a pair report.
+
+
+class _Report(NamedTuple):
+    """One link to `peer`, as `node` sees it. `is_reached`: this link or another one to that peer is up."""
+
+    node: NodeId
+    peer: NodeId
+    link: NetworkLink
+    is_reached: bool
+
+    @property
+    def pair(self) -> Pair:
+        return min(self.node, self.peer), max(self.node, self.peer)
 
 
 def check_links(snapshot: Snapshot) -> Failed:
-    yield from _down(snapshot)
-    links: dict[int, Reports] = {}
-    for node, state in snapshot.known.items():
-        for peer in state.membership.nodes:
-            for link in peer.links:
-                links.setdefault(link.link, []).append((_pair(node, peer.id), link))
+    links: dict[int, list[_Report]] = {}
+    for report in _reports(snapshot):
+        links.setdefault(report.link.link, []).append(report)
     for number, reports in sorted(links.items()):
-        yield from _loss(number, reports)
-        if narrow := {pair: link.large_size or 0 for pair, link in reports if link.large_packets == LOST}:
-            finding = NarrowLink(number, sorted(narrow), min(narrow.values()))
-            yield CheckCode.LINK_DROPS_LARGE_PACKETS, _common(narrow), finding
+        for check in (_down, _loss, _narrow):
+            yield from check(number, reports)
 
 
 def unwatched(snapshot: Snapshot, site: Site) -> Iterator[str]:
     """Yields a sentence about the nodes whose version does not watch its links."""
-    nodes = [
-        node
-        for node, state in snapshot.known.items()
-        if any(not link.small_packets for peer in state.membership.nodes for link in peer.links)
-    ]
-    if nodes:
+    if nodes := {each.node for each in _reports(snapshot) if not each.link.small_packets}:
         yield (
             f"it is not known whether the links of {site.nodes(sorted(nodes))} lose packets or drop large ones, "
             f"because corrald has {Capability.BAD_LINKS.lacking} there"
         )
 
 
-def _pair(one: NodeId, other: NodeId) -> Pair:
-    return min(one, other), max(one, other)
-
-
-def _common(pairs: Collection[Pair]) -> NodeId:
+def common_node(pairs: Collection[Pair]) -> NodeId:
     """Returns the only node that is in all pairs, or 0."""
     common = set.intersection(*map(set, pairs))
     return common.pop() if len(common) == 1 else 0
 
 
-def _down(snapshot: Snapshot) -> Failed:
-    """Yields the links that are down between nodes which still reach each other."""
-    down: dict[int, set[Pair]] = {}
-    errors: dict[int, tuple[NodeId, str]] = {}
+def _reports(snapshot: Snapshot) -> Iterator[_Report]:
     for node, state in snapshot.known.items():
         for peer in state.membership.nodes:
-            if any(link.state == "up" for link in peer.links):
-                for link in peer.links:
-                    if link.state == "down":
-                        down.setdefault(link.link, set()).add(_pair(node, peer.id))
-                        if link.error:
-                            errors.setdefault(link.link, (node, link.error))
-    for number, pairs in sorted(down.items()):
-        node, error = errors.get(number, (_common(pairs), ""))
+            is_reached = any(link.state == "up" for link in peer.links)
+            yield from (_Report(node, peer.id, link, is_reached) for link in peer.links)
+
+
+def _down(number: int, reports: list[_Report]) -> Failed:
+    """Reports a link that is down between nodes which still reach each other."""
+    if down := [each for each in reports if each.is_reached and each.link.state == "down"]:
+        pairs = {each.pair for each in down}
+        node, error = next(((each.node, each.link.error) for each in down if each.link.error), (common_node(pairs), ""))
         yield CheckCode.LINK_DOWN, node, LinkFault(number, sorted(pairs), error)
 
 
-def _loss(number: int, reports: Reports) -> Failed:
+def _loss(number: int, reports: list[_Report]) -> Failed:
     """The warnings of the pairs of one bad port begin and end at different times. The other pairs with a similar loss
     keep the check on that host meanwhile."""
-    lossy = [(pair, link.recent_loss or 0) for pair, link in reports if link.small_packets == LOST]
-    if lossy:
-        pairs, worst = {pair for pair, _ in lossy}, max(loss for _, loss in lossy)
-        similar = pairs | {pair for pair, link in reports if (link.recent_loss or 0) > HINT_SHARE * worst}
-        pairs = similar if _common(similar) else pairs
-        yield CheckCode.LINK_LOSES_PACKETS, _common(pairs), LossyLink(number, sorted(pairs), worst)
+    if lossy := [each for each in reports if each.link.small_packets == LOST]:
+        pairs, worst = {each.pair for each in lossy}, max(each.link.recent_loss or 0 for each in lossy)
+        similar = pairs | {each.pair for each in reports if (each.link.recent_loss or 0) > HINT_SHARE * worst}
+        pairs = similar if common_node(similar) else pairs
+        yield CheckCode.LINK_LOSES_PACKETS, common_node(pairs), LossyLink(number, sorted(pairs), worst)
+
+
+def _narrow(number: int, reports: list[_Report]) -> Failed:
+    if sizes := {each.pair: each.link.large_size or 0 for each in reports if each.link.large_packets == LOST}:
+        finding = NarrowLink(number, sorted(sizes), min(sizes.values()))
+        yield CheckCode.LINK_DROPS_LARGE_PACKETS, common_node(sizes), finding
 
 
 class _OfPairs(HealthFinding, frozen=True):
