@@ -1,19 +1,15 @@
 """The releases, and one version of corral as users run it: its commands and Python programs."""
 
-import compileall
-import io
 import json
 import os
 import shutil
 import subprocess
 import sys
-import tarfile
 from pathlib import Path
 from typing import Any, Final, NamedTuple
-from unittest import SkipTest, mock
+from unittest import mock
 
 from tests.support import builds
-from tests.support.archives import extract
 from tests.support.forms import LONG
 from tests.support.real import forked
 
@@ -63,10 +59,6 @@ class Version(NamedTuple):
 PRESENT: Final = Version("this version")
 
 
-def _is_shallow() -> bool:
-    return subprocess.check_output(["git", "-C", ROOT, "rev-parse", "--is-shallow-repository"]) == b"true\n"
-
-
 class Release(NamedTuple):
     """A released commit. Its folder has what was recorded of it."""
 
@@ -88,22 +80,12 @@ class Release(NamedTuple):
 
     def version(self) -> Version:
         """Runs from the sources that all tests share."""
-        return Version(self.commit, builds.release(self.commit, self._unpack))
+        return Version(self.commit, builds.release(self.commit))
 
     def checkout(self, directory: Path) -> Version:
         """Copies the sources with their bytecode. Otherwise each process of a new cluster would compile them."""
-        shutil.copytree(builds.release(self.commit, self._unpack), directory / "src", dirs_exist_ok=True)
+        shutil.copytree(builds.release(self.commit), directory / "src", dirs_exist_ok=True)
         return Version(self.commit, directory / "src")
-
-    def _unpack(self, directory: str) -> None:
-        """Unpacks the sources from the history of the repository."""
-        packed = subprocess.run(["git", "-C", ROOT, "archive", self.commit, "src"], capture_output=True, check=False)
-        if packed.returncode and _is_shallow():
-            raise SkipTest(f"commit {self} is not in this clone, which is shallow; run: git fetch --unshallow")
-        assert packed.returncode == 0, packed.stderr.decode()
-        with tarfile.open(fileobj=io.BytesIO(packed.stdout)) as archive:
-            extract(archive, directory)
-        compileall.compile_dir(directory, quiet=1)
 
 
 FIRST: Final = Release("f6fd770")

@@ -194,6 +194,8 @@ BODIES: Final[Mapping[str, Body]] = {
     "cables": Body("nodes.cables:locks", 1000, 5),
     "cables.files": Body("nodes.cables:shared", 100, 2),
     "cables.large": Body("nodes.cables:large", 20, 1),
+    "cables.mixed": Body("nodes.mixed:locks", 300, 5),
+    "cables.upgrade": Body("nodes.mixed:upgrade", 100, 2),
     "nodes.changes": Body("nodes.changes:changes", 300, 3),
     "nodes.clients": Body("nodes.clients:restarts", 300, 3),
     "nodes.steps": Body("nodes.every_step:every_step", 228, 3),

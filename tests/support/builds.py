@@ -6,16 +6,22 @@ A build writes into its tree, so it gets a copy. The results are kept in `dist/t
 the compiled modules needs no new compilation of their C.
 """
 
+import compileall
 import fcntl
 import hashlib
+import io
 import os
 import shutil
 import subprocess
 import sys
+import tarfile
 import tempfile
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
+from unittest import SkipTest
+
+from tests.support.archives import extract
 
 ROOT = Path(__file__).parents[2]
 KEPT = ROOT / "dist/tested"
@@ -85,8 +91,22 @@ def wheel(*, pure: bool = False) -> Path:
     return _built("pure" if pure else "compiled", sources, build, ".whl")
 
 
-def release(commit: str, unpack: Callable[[str], object]) -> Path:
-    """Returns the directory `src` of a released commit, which `unpack` writes into a directory."""
+def _is_shallow() -> bool:
+    return subprocess.check_output(["git", "-C", ROOT, "rev-parse", "--is-shallow-repository"]) == b"true\n"
+
+
+def release(commit: str) -> Path:
+    """Returns the directory `src` of a released commit, with its bytecode."""
+
+    def unpack(directory: str) -> None:
+        packed = subprocess.run(["git", "-C", ROOT, "archive", commit, "src"], capture_output=True, check=False)
+        if packed.returncode and _is_shallow():
+            raise SkipTest(f"commit {commit} is not in this clone, which is shallow; run: git fetch --unshallow")
+        assert packed.returncode == 0, packed.stderr.decode()
+        with tarfile.open(fileobj=io.BytesIO(packed.stdout)) as archive:
+            extract(archive, Path(directory))
+        compileall.compile_dir(directory, quiet=1)
+
     return _built(f"release-{commit}", [], unpack, "src")
 
 
