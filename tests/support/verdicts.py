@@ -31,8 +31,9 @@ def state_of(node, members=(1, 2, 3), view=None, fencing=None, condition=None, *
     """`view`, `fencing` and `condition` are the fields of these parts that differ from those of a healthy node."""
     setup = FenceSetup(True, [], [FenceTable(member, "same") for member in members])
     nodes = [
-        ConfiguredNode(id=each, name=name, address=f"{name}:7400", member=each in members, link="up")
+        ConfiguredNode(id=each, name=name, address=f"{name}:7400", member=each in members, link=link)
         for each, name in NAMES.items()
+        for link in ["up" if each in members else "down"]
     ]
     membership = MembershipState(
         cluster="home", node=node, incarnation=1, members=list(members), quorate=True, active=True, epoch=1,

@@ -156,7 +156,9 @@ class Suspicion(msgspec.Struct, frozen=True):
             f"{', '.join(map(label, self.peers))} have failed or stalled"
         )
         text += f"; it was left out {count(self.exclusions, 'time')}" if self.exclusions else ""
-        return text + (f", and waits up to {self.wait_seconds:.0f} s before it joins" if self.wait_seconds else "")
+        if self.wait_seconds:
+            text += f"{', and' if self.exclusions else '; it'} waits up to {self.wait_seconds:.0f} s before it joins"
+        return text
 
 
 class MembershipState(msgspec.Struct, frozen=True, kw_only=True):

@@ -189,6 +189,24 @@ class ReturnDelayed(LogEvent, frozen=True, tag="link.return_delayed"):
         )
 
 
+class JoinFailed(LogEvent, frozen=True, tag="link.join_failed"):
+    """The members have stopped for a view with that node, and go on without it. `peers` are those without a link."""
+
+    node: NodeId
+    reason: str
+    peers: tuple[NodeId, ...] = ()
+
+    def sentence(self, label: Label = str) -> str:
+        return f"node {label(self.node)} has failed to join: {self.why(label)}"
+
+    def why(self, label: Label) -> str:
+        return {
+            "link": f"it has no link to node {', '.join(map(label, self.peers))}",
+            "restart": "it has started again",
+            "withdrawn": "it has withdrawn, because its network is suspected now, or because it is being stopped",
+        }.get(self.reason, "its heartbeats arrive, but its answers did not come in time; check its MTU and its load")
+
+
 class NetworkLinkEvent(LogEvent, frozen=True):
     node: NodeId
     link: int
@@ -545,3 +563,13 @@ class LogEntry(msgspec.Struct, frozen=True, array_like=True):
 
 
 HISTORY: Final = Question[list[LogEntry]]("history", list[LogEntry])  # ask with `codes=True`
+
+
+class DatedEntry(msgspec.Struct, frozen=True, array_like=True):
+    """An entry about links, views or fences, for a reader on another machine."""
+
+    wall_seconds: float  # since 1970
+    entry: LogEntry
+
+
+DATED_HISTORY: Final = Question[list[DatedEntry]]("history.dated", list[DatedEntry])

@@ -18,7 +18,7 @@ from corral.ipc.condition import BARRED_MAX, FileCondition, FileState, MountCond
 from corral.ipc.disks import MountDisk
 from corral.ipc.freezes import Freeze
 from corral.ipc.restart import WaitingMount
-from corral.monitor.remedies import remedy_of
+from corral.monitor.remedies import MTU_REMEDY, remedy_of
 from corral.monitor.steps import NextStep, Site
 from corral.monitor.verdict import CheckCode
 from corral.real.installation import local_node_of
@@ -69,6 +69,7 @@ class QuorumMissing(HealthFinding, frozen=True):
     waits_for: str
     wait: PackedCause
     removed: bool = False
+    cut_off: bool = False  # No other host answers.
 
     def cause(self, site: Site, node: NodeId) -> str:
         if self.removed:
@@ -78,6 +79,11 @@ class QuorumMissing(HealthFinding, frozen=True):
     def next_step(self, site: Site, node: NodeId) -> NextStep:
         if self.removed:
             return NextStep("`corral node add` can add the machine as a new node; stop this one", site.retire(node))
+        if self.cut_off:
+            text = "no other host answers, so check the cable, the switch port and the MTU of this one"
+            return NextStep(
+                f"{text}, unless the others are off; this shows its links", site.corral(node, "cman", "status")
+            )
         if self.absent and not isinstance(unpacked(self.wait, ""), Probation | LateMembers | KeptOut):
             first = self.absent[0]
             return site.step(first, "repair the network, or start the absent node", site.start(first))
@@ -94,6 +100,9 @@ class NodeAway(HealthFinding, frozen=True):
     reason: str = ""  # It has ended by itself because of this failure.
     fenced: bool = False
     suspect: bool = False  # The bad links point to it.
+    linked: bool = False  # Its heartbeats arrive, but it has not answered.
+    stalls: bool = False  # It accepts connections, whose handshake then stalls.
+    cut_off: bool = False  # The asked node reaches no other host, so this one may be a healthy member.
 
     def cause(self, site: Site, node: NodeId) -> str:
         fenced = "; it is fenced, and the other nodes continue" * self.fenced
@@ -104,6 +113,10 @@ class NodeAway(HealthFinding, frozen=True):
             return f"{site.node(node)} has ended{_at(self.since)}, and has reported: {self.reason}"
         if self.waits_for is not None:
             return f"{site.node(node)} runs and is not a member" + _clause("; it waits for ", self.waits_for)
+        if self.linked:
+            return f"the heartbeats of {site.node(node)} arrive, but it does not answer, and has no view with this node"
+        if self.cut_off:
+            return f"it is not known whether {site.node(node)} runs, because {site.node(site.asked)} reaches no node"
         return {
             "failed": f"{site.node(node)} failed or lost contact{_at(self.since)}",
             "stopped": f"{site.node(node)} was stopped on purpose{_at(self.since)}",
@@ -111,10 +124,17 @@ class NodeAway(HealthFinding, frozen=True):
         }[self.state]
 
     def next_step(self, site: Site, node: NodeId) -> NextStep:
+        if self.stalls:
+            return NextStep(MTU_REMEDY)
+        if self.cut_off:
+            text = f"check the network of {site.node(site.asked)} first; only if {site.node(node)} does not run"
+            return NextStep(f"{text}, start it there", site.start(node))
         if self.suspect:
             return site.step(
                 node, "repair its cable or switch port, and end its wait", site.corral(node, "cman", "join")
             )
+        if self.linked:
+            return site.step(node, "corrald runs, so look at its links", site.corral(node, "cman", "status"))
         if self.waits_for is not None:
             return site.step(node, "if it does not join soon, look at its links", site.corral(node, "cman", "status"))
         if self.reason:

@@ -37,7 +37,7 @@ from corral.monitor.linkchecks import check_links, unwatched
 from corral.monitor.losses import ChangesLost
 from corral.monitor.notices import check_notices
 from corral.monitor.ownmounts import waiting_for
-from corral.monitor.remedies import removal_of
+from corral.monitor.remedies import failed_connections, is_cut_off, removal_of
 from corral.monitor.scrubs import last_scrubs
 from corral.monitor.snapshot import NotKnown, Snapshot
 from corral.monitor.steps import Site
@@ -218,7 +218,7 @@ def _quorum(snapshot: Snapshot) -> Failed:
     if not view.quorate:
         absent = [node for node in snapshot.not_known if node not in view.members]
         missing = findings.QuorumMissing(absent, view.waits_for, view.cause, removal_of(view) is not None)
-        yield CheckCode.NO_QUORUM, snapshot.asked, missing
+        yield CheckCode.NO_QUORUM, snapshot.asked, replace(missing, cut_off=is_cut_off(view))
 
 
 def _nodes(snapshot: Snapshot) -> Failed:
@@ -226,34 +226,37 @@ def _nodes(snapshot: Snapshot) -> Failed:
     links = {each.id: f"{each.address}: {each.why}" for each in snapshot.membership.nodes if each.why}
     reports = [absence for state in snapshot.known.values() for absence in _condition(state).absences]
     configured = {each.id: each for each in snapshot.membership.nodes}
+    view = snapshot.membership
+    stalled = [node for node, cause in failed_connections(view).items() if cause.stalls]
     for node, state in snapshot.nodes.items():
         absence = max((each for each in reports if each.node == node), key=Absence.weight, default=None)
-        is_suspect = snapshot.membership.suspect is not None and snapshot.membership.suspect.node == node
+        is_suspect = view.suspect is not None and view.suspect.node == node
+        away = findings.NodeAway(
+            "absent", link=links.get(node, ""), suspect=is_suspect, stalls=node in stalled, cut_off=is_cut_off(view)
+        )
         if node in members:
             if isinstance(state, NotKnown):
                 yield CheckCode.NODE_NOT_KNOWN, node, findings.StateNotKnown(state.code, str(state))
         elif node not in configured or configured[node].standby:
             continue  # It was removed while the snapshot was taken, or is away for maintenance.
+        elif isinstance(state, NodeState) and state.membership.quorate and not view.quorate:
+            continue  # It is a member, and the asked node is the absent one.
         elif isinstance(state, NodeState) and (absence is None or absence.incarnation != state.membership.incarnation):
             # It is joining. The incarnation that has left may answer too, until its corrald has ended.
-            away = findings.NodeAway("absent", waits_for=state.membership.waits_for, link=links.get(node, ""))
-            yield CheckCode.NODE_ABSENT, node, replace(away, suspect=is_suspect)
+            yield CheckCode.NODE_ABSENT, node, replace(away, waits_for=state.membership.waits_for)
         elif absence is None and _never_joined(snapshot, configured[node]):
             entry = configured[node]
             yield CheckCode.NODE_NOT_JOINED, node, findings.NodeNotJoined(entry.address, entry.withheld_votes)
         elif absence is None:
-            yield CheckCode.NODE_ABSENT, node, findings.NodeAway("absent", link=links.get(node, ""))
+            yield CheckCode.NODE_ABSENT, node, replace(away, linked=configured[node].link == "up")
         elif absence.reason:
             yield CheckCode.NODE_FAILED, node, findings.NodeAway("failed", absence.since, reason=absence.reason)
         elif absence.stopped:
             # It may have started again, and be refused for its certificate.
-            yield CheckCode.NODE_STOPPED, node, findings.NodeAway("stopped", absence.since, link=links.get(node, ""))
+            yield CheckCode.NODE_STOPPED, node, replace(away, state="stopped", since=absence.since, cut_off=False)
         else:
-            yield (
-                CheckCode.NODE_FAILED,
-                node,
-                findings.NodeAway("failed", absence.since, fenced=snapshot.membership.active, suspect=is_suspect),
-            )
+            away = replace(away, state="failed", since=absence.since, fenced=view.active)
+            yield CheckCode.NODE_FAILED, node, away if away.stalls else replace(away, link="")
 
 
 def _never_joined(snapshot: Snapshot, node: ConfiguredNode) -> bool:

@@ -4,11 +4,13 @@ from errno import ENOSPC
 from typing import Final
 
 from corral.base import causes
-from corral.ipc.answers import MembershipState
+from corral.base.ids import NodeId
+from corral.ipc.answers import ConfiguredNode, MembershipState
 
+MTU_REMEDY: Final = "test large packets with `ping -M do -s 1472 HOST`, and give the switch ports the MTU of the hosts"
 REMEDIES: Final[dict[type[causes.WaitCause], str]] = {
     causes.FirstView: "start corrald on the other nodes; `corral cman status` shows why links are down",
-    causes.Probation: "wait, because it joins by itself; a link that breaks begins this time again",
+    causes.Probation: "wait, because it joins by itself; repair the links that `corral cman status` shows as down",
     causes.ReturnDelay: "repair the cable or the switch port of this node; then `corral cman join` on it ends the wait",
     causes.KeptOut: "wait, because it joins by itself; the agent may still switch this node off",
     causes.LateMembers: "wait, or start that node or repair its network; it is fenced if it does not return in time",
@@ -24,6 +26,25 @@ def removal_of(view: MembershipState) -> causes.RemovedNode | None:
     """Returns the report of another node that the answering one was removed. It then waits in vain for a quorum."""
     found = (causes.unpacked(node.cause, node.why) for node in view.nodes if not view.quorate)
     return next((cause for cause in found if isinstance(cause, causes.RemovedNode)), None)
+
+
+def failed_connections(view: MembershipState) -> dict[NodeId, causes.NoConnection]:
+    """Returns the connections to other hosts that have failed."""
+    found = {node.id: causes.unpacked(node.cause, node.why) for node in view.nodes if _has_cable(node)}
+    return {node: cause for node, cause in found.items() if isinstance(cause, causes.NoConnection)}
+
+
+def is_cut_off(view: MembershipState) -> bool:
+    """Returns whether none of several other hosts answers, not even with a refusal. One bad port is then more likely
+    than the failure of them all."""
+    others = [node for node in view.nodes if node.id != view.node]
+    is_silent = all(node.link == "down" and _has_cable(node) for node in others)
+    is_refused = any(cause.is_refused for cause in failed_connections(view).values())
+    return not view.quorate and len(others) > 1 and is_silent and not is_refused
+
+
+def _has_cable(node: ConfiguredNode) -> bool:
+    return not node.address.startswith(("127.", "localhost:", "[::1]"))
 
 
 def remedy_of(cause: causes.WaitCause | None) -> str:

@@ -37,6 +37,7 @@ QUESTIONS: Final = frozenset(
         "group.members",
         "groups",
         "history",
+        "history.dated",
         "host",
         "lock.deadlocks",
         "lock.explain",

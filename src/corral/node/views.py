@@ -30,6 +30,7 @@ from corral.group.events import ViewInstalled
 from corral.ipc import log as logged
 from corral.ipc.control import ViewNow
 from corral.node.departure import Departure
+from corral.node.newcomers import Newcomers
 from corral.node.parts import NodeParts
 from corral.node.publishing import publish
 
@@ -40,6 +41,7 @@ class Views:
         self._node: Final = node
         self._departure: Final = departure
         self._lapsed = False
+        self._newcomers: Final = Newcomers(node.node)
         self._publisher: NodeId | None = None  # This is the lowest member with an event service.
 
     def publish(self, entry: logged.LogEntry) -> None:
@@ -61,6 +63,7 @@ class Views:
             self._lapsed = True
             node.event_log.add(logged.LeaseLost())
         elif isinstance(event, ConnectivityChanged):
+            self._newcomers.rows = event.rows
             node.claim.consider()
             node.recovery_driver.feed(Suspected(event.suspect))
         elif isinstance(event, RecordChanged):
@@ -71,6 +74,7 @@ class Views:
             node.fencing.stop()  # FENCE-12: no agent begins after the promise, which the next line sends.
             node.recovery_driver.feed(Promised(event.id))
             node.claim.stop()
+            self._newcomers.promised(node.view, node.agreement.membership.promised_members)
         elif isinstance(event, Installed):
             self._installed(event)
         elif isinstance(event, Excluded):
@@ -103,6 +107,8 @@ class Views:
         )
         node.unclean = event.unclean
         self._publisher = corralds[0].node if corralds else None
+        for failure in self._newcomers.failed(event.view):
+            node.event_log.add(failure)
         node.event_log.add(logged.NewMembers(event.view.id, event.view.nodes, event.view.quorate))
         node.recovery_driver.feed(
             NewView(

@@ -5,6 +5,13 @@ import pytest
 from corral.base.errors import ClusterError
 from corral.base.time import SECOND
 from corral.cman import heartbeat
+from corral.monitor.explain.choice import Target
+from corral.monitor.explain.gathering import Gathering, ask_cluster
+from corral.monitor.explain.network import CALM_SECONDS, stories
+from corral.monitor.explain.sentences import Report
+from corral.monitor.health import verdict_of
+from corral.monitor.remedies import MTU_REMEDY
+from corral.monitor.snapshot import take_snapshot
 from corral.node.answers.causes import cause_of_node
 from tests.sim.replay import run_seeds
 from tests.simulator import harness
@@ -17,6 +24,11 @@ pytestmark = pytest.mark.slow
 
 @pytest.mark.parametrize(("body", "count"), [("cables", 6), ("cables.files", 1)])
 def test_a_bad_port_costs_no_other_node(body, count):
+    assert all(run.faults and run.operations for run in run_seeds(body, count=count))
+
+
+@pytest.mark.parametrize(("body", "count"), [("cables.mixed", 2), ("cables.upgrade", 1)])
+def test_released_nodes_stay_safe_beside_a_bad_port(body, count):
     assert all(run.faults and run.operations for run in run_seeds(body, count=count))
 
 
@@ -61,7 +73,8 @@ def test_a_port_that_flaps_waits_longer_each_time_until_an_operator_ends_that():
         suspect = (await cluster.node(2).answers("cman.status", {}))["suspect"]
         assert (suspect["node"], suspect["peers"], suspect["exclusions"]) == (1, [2, 3], 3)
         cause = cause_of_node(cluster.node(1).parts)
-        assert (cause.code, cause.seconds) == ("return_delay", pytest.approx(suspect["wait_seconds"], abs=1))
+        longest = max(cluster.node(number).parts.agreement.links.suspicion.wait_seconds for number in (2, 3))
+        assert (cause.code, cause.seconds) == ("return_delay", pytest.approx(longest, abs=1))
         await cluster.node(1).answers("cman.join", {})
         await cluster.until(cluster.works, 3, "node 1 has not joined")
         await cluster.wait(30)
@@ -124,5 +137,81 @@ def test_a_node_with_a_sound_network_is_not_suspected(fault):
                 machine.running("corrald").resume()
             await cluster.wait(6)
         assert not [each for each in cluster.node(2).event_log.since(0) if each.code == "link.suspect"]
+
+    harness.run(1, story)
+
+
+class Operator:
+    """Asks one node, as the commands do."""
+
+    def __init__(self, cluster, number):
+        self.cluster, self.node = cluster, cluster.node(number)
+
+    async def ask(self, what, **arguments):
+        return await self.node.answers(what, arguments)
+
+    async def run(self, command):
+        task = self.node.world.spawn(command, "operator")
+        await self.cluster.until(task.done, 20, "the command has not ended")
+        return task.result()
+
+    async def advice(self):
+        """Returns the next steps of health for the quorum and for absent nodes, by node."""
+        checks = verdict_of(await self.run(take_snapshot(self))).checks
+        return {each.node: each.next_step for each in checks if each.code.startswith(("NO_QUORUM", "NODE_"))}
+
+    async def explain(self, target, later=0):
+        facts = await self.run(ask_cluster(self))
+        report = Report(facts, target, await self.run(Gathering(self, facts).explain(target)))
+        return report.steps, list(stories(facts, target, self.node.world.wall_seconds() + later))
+
+
+def test_the_operator_learns_what_has_happened_on_either_side():
+    async def story(sim):
+        cluster = await working(sim, 3)
+        cut = sim.network.partition(["n1"], ["n2", "n3"])
+        await cluster.wait(6)
+        advice = await Operator(cluster, 1).advice()
+        assert "check the cable" in advice[1]
+        assert all(advice[other].startswith("check the network of node 1 (n1) first") for other in (2, 3))
+        sim.network.heal(cut)
+        narrow = sim.network.lay(Narrow(1400), ["n1"], ["n2", "n3"], both=True)
+        await cluster.node(1).answers("cman.join", {})
+        await cluster.wait(25)
+        assert not any("start" in step for step in (await Operator(cluster, 1).advice()).values())
+        with pytest.raises(ClusterError, match=r"run this command on node 1 \(n1\)"):
+            await cluster.node(2).answers("cman.join", {})
+        sim.network.heal(narrow)
+        await cluster.until(cluster.works, 60, "node 1 has not joined")
+        for asked in (1, 2):
+            _, (told,) = await Operator(cluster, asked).explain(Target())
+            texts = {each.code: each.text for each in reversed(told.events)}
+            assert (told.node, told.events[-1].text) == (1, "it joins")
+            assert texts["view.installed"] == "the others go on without it"
+            assert texts["fence.done"] == "it is fenced by node 2 (n2), with the method key"
+            assert "its answers did not come in time" in texts["link.join_failed"]
+            assert {"link.suspect", "link.return_delayed", "link.large_packets"} < texts.keys()
+        for target, count in ((Target(), 0), (Target("n1", node=1), 1), (Target("n2", node=2), 0)):
+            assert len((await Operator(cluster, 2).explain(target, later=2 * CALM_SECONDS))[1]) == count
+
+    harness.run(1, story)
+
+
+def test_a_handshake_that_stalls_points_to_the_mtu():
+    async def story(sim):
+        cluster = await working(sim, 3)
+        cluster.machine(1).power_cut()
+        await cluster.wait(6)
+        assert "MTU" not in (await Operator(cluster, 2).advice())[1]
+        sim.network.lay(Narrow(1000), ["n1"], ["n2", "n3"], both=True)
+        cluster.machine(1).boot()
+        await cluster.wait(8)
+        for asked, other in ((1, 2), (2, 1)):
+            assert (await Operator(cluster, asked).advice())[other] == MTU_REMEDY
+            steps, _ = await Operator(cluster, asked).explain(Target())
+            assert (steps[0]["kind"], steps[0]["node"]) == ("link", other)
+            assert "handshake stalls" in steps[0]["text"]
+        with pytest.raises(ClusterError, match="no wait to end, and joins as soon as it can"):
+            await cluster.node(1).answers("cman.join", {})
 
     harness.run(1, story)

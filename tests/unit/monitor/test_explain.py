@@ -153,7 +153,7 @@ class Cluster:
         if what == "lock.waits":
             waits = self.participants[MemberId(*arguments["member"])].locks.get(arguments["group"], [])
             return [wait for wait in waits if wait.lock > arguments["after"]][: arguments["limit"]]
-        return {"file.waits": self.records.get(node, []), "participants": []}[what]
+        return {"file.waits": self.records.get(node, []), "participants": [], "history.dated": []}[what]
 
     def _cut(self, participant):
         locks = {group: waits[:LISTED_MAX] for group, waits in participant.locks.items()}

@@ -189,7 +189,7 @@ NEW = {"votes": 0, "withheld_votes": 1, "state": "NEVERUP"}
 STANDBY = {"standby": True}
 # The code, the snapshot, the node of the worst check, and the command of its next step.
 FAULTS = [
-    ("NO_QUORUM", snapshot_of({1: ALONE, 2: GONE, 3: GONE}), 1, "systemctl start corrald"),
+    ("NO_QUORUM", snapshot_of({1: ALONE, 2: GONE, 3: GONE}), 1, "corral cman status"),
     ("FENCE_BLOCKED", victim(causes.FenceRetry(3, "no route", 1.0), 2), 3, "corral fence ack 3"),
     ("FENCE_BLOCKED", victim(causes.FenceOperator(3), 0), 3, "corral fence ack 3"),
     ("NODE_FAILED", victim(causes.FenceAgent(3, "power", "fence_apc", 1.0), 0), 3, "systemctl start corrald"),
@@ -803,3 +803,21 @@ def test_the_status_is_3_when_nothing_is_known(tmp_path):
         assert (done.exit_code, done.output.splitlines()[0]) == (3, "HEALTH_UNKNOWN: CORRALD_UNREACHABLE")
     assert json.loads(CliRunner().invoke(main, [*arguments, "--json"]).output)["status"] == "unknown"
     assert CliRunner().invoke(main, ["health", "--used-percent", "101"]).exit_code == 3
+
+
+@pytest.mark.parametrize(
+    ("address", "error", "is_cut_off"),
+    [("a:1", "a:1 did not answer", True), ("a:1", "no process listens on a:1", False), ("127.0.0.1:1", "", False)],
+)
+def test_a_node_that_reaches_no_host_first_doubts_its_own_network(address, error, is_cut_off):
+    here = state_of(1, (1,), view={"quorate": False})
+    cause = causes.packed(causes.NoConnection(error))
+    nodes = [replace(each, address=address, cause=cause) for each in here.membership.nodes]
+    here = replace(here, membership=replace(here.membership, nodes=nodes))
+    checks = verdict_of(snapshot_of({1: here, 2: GONE, 3: GONE})).checks
+    assert [(each.node, each.fields.cut_off) for each in checks[:3]] == [(node, is_cut_off) for node in (1, 2, 3)]
+
+
+def test_a_node_without_quorum_does_not_report_the_members():
+    states = {1: state_of(1, (), view={"quorate": False})}
+    assert failed(snapshot_of(states, (2, 3))) == [("NO_QUORUM", 1)]

@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import time
 
 import click
 
@@ -17,14 +18,17 @@ from corral.client.host import statuses
 from corral.guests.records import NAME
 from corral.guests.status import overview
 from corral.monitor.explain.choice import Target as Subject
+from corral.monitor.explain.facts import WaitFacts
 from corral.monitor.explain.gathering import Gathering, ask_cluster
 from corral.monitor.explain.mounts import own_entries
+from corral.monitor.explain.network import stories
 from corral.monitor.explain.sentences import Report
 from corral.monitor.explain.target import check_found, find_target, without_waits
 from corral.monitor.guests import explain_guests
+from corral.monitor.snapshot import names_in
 
 
-async def _report(socket: str, text: str | None, *, is_local: bool = False) -> tuple[Subject, Report]:
+async def _report(socket: str, text: str | None, *, is_local: bool = False) -> tuple[Subject, Report, WaitFacts]:
     async with connected(socket) as client:
         facts = await ask_cluster(client)
         target = find_target(text, facts)._replace(local=is_local)
@@ -34,7 +38,7 @@ async def _report(socket: str, text: str | None, *, is_local: bool = False) -> t
             report.lines.append(step["text"])
     if not report.steps:
         check_found(target)
-    return target, report
+    return target, report, facts
 
 
 def own_waits(socket: str) -> list[str]:
@@ -55,22 +59,28 @@ def explain(target: Target, subject: str | None, as_json: bool) -> None:
     waits and with those that it blocks.
 
     One sentence for each step: the request, the lock that blocks it, and the program that holds it. The last one names
-    the cause. Waits of less than 0.1 s are left out. Exit status 1 if no wait is known."""
+    the cause. Waits of less than 0.1 s are left out. Exit status 1 if no wait is known.
+
+    If a node has had a bad network port in the last hour, its story comes first: loss, fences and returns."""
     local = "" if target.local is None else str(target.local.absolute())
     try:
-        found, report = asyncio.run(_report(target.member(), subject, is_local=bool(local)))
+        found, report, facts = asyncio.run(_report(target.member(), subject, is_local=bool(local)))
     except ClusterError as error:
         if not (steps := own_entries("" if local else target.socket, local, subject)):
             raise
         if as_json:
-            print_json({"target": subject, "steps": steps, "hidden": 0, "not_known": [str(error)]})
+            print_json({"target": subject, "steps": steps, "hidden": 0, "not_known": [str(error)], "stories": []})
         else:
             print_lines(*(step["text"] for step in steps))
         tell(str(error))
         return
+    told = list(stories(facts, found, time.time()))
     if as_json:
-        print_json({"target": subject, "steps": report.steps, "hidden": report.hidden, "not_known": report.not_known})
+        present = {"steps": report.steps, "hidden": report.hidden, "not_known": report.not_known}
+        print_json({"target": subject, **present, "stories": [story.entry() for story in told]})
     else:
+        label = names_in(facts.memberships[facts.asked]).label
+        print_lines(*(line for story in told for line in story.lines(label)))
         print_lines(*report.lines or [without_waits(found, complete=not report.not_known)])
         if report.hidden:
             tell(f"{report.hidden} more requests wait")

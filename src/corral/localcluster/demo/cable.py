@@ -10,6 +10,7 @@ import time
 from collections import Counter
 from collections.abc import Callable
 from contextlib import closing, suppress
+from datetime import datetime
 from pathlib import Path
 from typing import Final, TypeVar, final
 
@@ -47,6 +48,7 @@ WAIT_SECONDS: Final = 120.0
 LOOK_SECONDS: Final = 0.25
 HEALTH_SECONDS: Final = 3.0  # between two verdicts, for each of which all processes report
 STEPS: Final = 6
+STORY: Final = {"view.installed", "fence.done", "link.suspect", "link.return_delayed"}
 
 T = TypeVar("T")
 
@@ -173,12 +175,19 @@ class CableDemo:
         self._step(4, f"ask node {HEALTHY[0]} what has happened")
         argv = [sys.executable, "-m", "corral.cli.main", "explain", "--json", "--socket", self._socket()]
         done = subprocess.run(argv, capture_output=True, text=True, timeout=WAIT_SECONDS, check=False)
-        steps = json.loads(done.stdout)["steps"] if done.stdout else []
+        answer = json.loads(done.stdout or "{}")
+        steps, stories = answer.get("steps", []), answer.get("stories", [])
         texts = [
             step["text"] for step in steps if step["kind"] == "network" and step["node"] == BAD and step["exclusions"]
         ]
-        if not texts:
+        events = [event for story in stories if story["node"] == BAD for event in story["events"]]
+        if not texts or not {event["code"] for event in events} >= STORY:
             raise Failed(f"`corral explain` does not say why node {BAD} was left out: {done.stdout or done.stderr}")
+        began = datetime.fromisoformat(events[0]["time"])
+        for event in events:
+            self._tell(
+                f"      {(datetime.fromisoformat(event['time']) - began).total_seconds():3.0f} s  {event['text']}"
+            )
         self._row("corral explain", texts[0])
 
     def _repair(self) -> None:

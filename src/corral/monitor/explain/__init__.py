@@ -5,7 +5,8 @@
     facts.py       holds their answers, and lists the waits of all kinds in one form
     chains.py      follows a wait from holder to holder, and chooses the cause
     choice.py      chooses the waits of the target, and orders their chains
+    network.py     names the suspect, and tells the story of a bad port
     sentences.py   makes the sentences and the document for --json
 
-The last four are pure.
+The last five are pure.
 """

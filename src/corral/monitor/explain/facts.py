@@ -17,6 +17,7 @@ from corral.gfs.locking.glock import FLOCK as FLOCK_KIND
 from corral.ipc.answers import NO_ANSWER, MembershipState, ParticipantState, ServiceGroupState, ServiceWait
 from corral.ipc.condition import MountCondition, lock_manager_in
 from corral.ipc.freezes import Freeze
+from corral.ipc.log import DatedEntry
 from corral.ipc.waits import LISTED_MAX, FlockUse, MountWaits, NodeDetails, NodeWaits, ParticipantWaits, process_of
 from corral.monitor.snapshot import NotKnown
 
@@ -77,6 +78,7 @@ class WaitFacts:
         self.not_known: Final[dict[NodeId, NotKnown]] = {}
         self.participants: Final[dict[MemberId, ParticipantWaits]] = {}
         self.conditions: Final[dict[NodeId, tuple[MountCondition, ...]]] = {}
+        self.histories: Final[dict[NodeId, list[DatedEntry]]] = {}
         self.service_waits: Final[list[tuple[NodeId, ServiceWait]]] = []
         self.processes: Final[dict[tuple[NodeId, int], ProcessState]] = {}
         self.ended: Final[set[tuple[NodeId, int]]] = set()

@@ -18,6 +18,7 @@ from corral.base.ids import MemberId, NodeId
 from corral.dlm.deadlocks import LISTED_MAX as PAGE_MAX
 from corral.ipc import answers
 from corral.ipc.answers import Askable, Question
+from corral.ipc.log import DATED_HISTORY
 from corral.ipc.waits import LISTED_MAX, WAIT_DETAILS, WAITS, NodeWaits
 from corral.monitor.explain.choice import Explanation, Target, explain
 from corral.monitor.explain.facts import WaitFacts, Wanted
@@ -32,6 +33,7 @@ AT_ONCE: Final = 24  # questions; corrald accepts 32 for one node
 QUESTIONS_MAX: Final = 384  # for the chains of one explanation
 LISTS_MAX: Final = 128  # further lists of the waits of one member
 PAGES_MAX: Final = 8  # of one such list
+HISTORIES_MAX: Final = 8  # nodes that are asked for their logs
 LIMIT_S: Final = 2.5  # for one answer; participants have shorter limits
 PHASE_S: Final = 10.0  # for the further lists, for the chains and for the paths, each
 
@@ -78,7 +80,7 @@ class Gathering:
 
     async def explain(self, target: Target) -> Explanation:
         facts = self._facts
-        await asyncio.gather(self.list_waits(complete=True), self._list_states())
+        await asyncio.gather(self.list_waits(complete=True), self._list_states(), self._list_histories(target))
         await self.complete(lambda: explain(facts, target))
         found = explain(facts, target)
         await self.find_paths([(step.wait.space, step.wait.inode) for chain in found.chains for step in chain.steps])
@@ -91,6 +93,16 @@ class Gathering:
                 self._facts.conditions[node] = mounts_in(state) or ()
                 if not isinstance(state, NotKnown):
                     self._facts.service_waits.extend((node, wait) for wait in state.service_waits)
+
+    async def _list_histories(self, target: Target) -> None:
+        """All members see much the same, so the logs of a few are enough. An earlier version has none to give."""
+        facts = self._facts
+        if target.text is None or target.node:
+            linked = [each.id for each in facts.memberships[facts.asked].nodes if each.link == "up"]
+            with suppress(ClusterError):
+                nodes = [facts.asked, *linked][:HISTORIES_MAX]
+                found = await ask_nodes(self._corrald, DATED_HISTORY, nodes, limit_s=LIMIT_S)
+                facts.histories.update((node, each) for node, each in found.items() if not isinstance(each, NotKnown))
 
     async def complete(self, look_up: Callable[[], object], rounds: int = ROUNDS_MAX) -> None:
         """Asks for the facts that `look_up` misses, until it misses none."""

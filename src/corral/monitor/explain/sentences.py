@@ -4,8 +4,6 @@ import shlex
 from collections.abc import Iterator
 from typing import Final, final
 
-from msgspec.structs import asdict
-
 from corral.api.dlm import EX, MODE_NAMES
 from corral.api.locknames import name_file, name_glock, name_lock
 from corral.api.lockproto import NAME_MAX
@@ -14,7 +12,6 @@ from corral.base.ids import NodeId
 from corral.base.text import excerpt
 from corral.base.time import SECOND
 from corral.base.words import count
-from corral.ipc.answers import Suspicion
 from corral.ipc.control import ParticipantKind
 from corral.ipc.disks import MountDisk
 from corral.ipc.waits import process_of
@@ -23,9 +20,9 @@ from corral.monitor.explain.chains import Chain, End, Holder, Step
 from corral.monitor.explain.choice import Explanation, Target
 from corral.monitor.explain.facts import FLOCK, GLOCK, LOCK, RECORD, REQUEST, Wait, WaitFacts
 from corral.monitor.explain.mounts import Entry, mount_entries
+from corral.monitor.explain.network import network_entries
 from corral.monitor.explain.services import service_entries
 from corral.monitor.remedies import remedy_of
-from corral.monitor.snapshot import names_in
 
 STATES: Final = {
     "R": "runs (state R)",
@@ -126,9 +123,8 @@ class Report:
         for _, membership in sorted(facts.memberships.items()):
             for port in membership.closed_ports if target.text is None or target.node == membership.node else ():
                 self._add(self._closed_port(membership.node, port))
-        suspect = facts.memberships[facts.asked].suspect
-        if suspect is not None and (target.text is None or target.node == suspect.node or explanation.chains):
-            self._add(self._suspect(suspect))
+        for entry in network_entries(facts, target, has_waits=bool(explanation.chains)):
+            self._add(entry)
         for node in dict.fromkeys((facts.asked, target.node)):
             if node in facts.memberships and facts.memberships[node].waits_for:
                 self._add_chain(Chain((), End(chains.CLUSTER, node)))
@@ -151,11 +147,6 @@ class Report:
     def _closed_port(self, node: NodeId, port: ClosedPort) -> Entry:
         text = f"{self._names.node(node)} cannot join {port.group}: {port.fact()}; {port.remedy()}"
         return {"kind": "port", "text": text, "node": port.target, "source": port.source, "address": port.address}
-
-    def _suspect(self, suspect: Suspicion) -> Entry:
-        label = names_in(self._facts.memberships[self._facts.asked]).label
-        text = f"{suspect.sentence(label)}; check its cable, its switch port and its MTU"
-        return {"kind": "network", "text": text, **asdict(suspect)}
 
     def _silent_disk(self, node: NodeId, disk: MountDisk) -> Entry:
         """Returns the entry for a silent disk. It is shown even if no chain leads to it, because the disk delays rounds

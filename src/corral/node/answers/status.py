@@ -16,10 +16,12 @@ from corral.base.causes import packed, phrase
 from corral.base.errors import ClusterError
 from corral.base.limits import REASON_MAX
 from corral.base.text import quoted
+from corral.base.time import FOREVER, SECOND
 from corral.base.version import VERSION
 from corral.ipc import answers
 from corral.ipc.condition import KeptStatus, MountCondition, NodeCondition
 from corral.ipc.disks import MountDisk
+from corral.ipc.log import DatedEntry
 from corral.ipc.votes import VotingRules
 from corral.ipc.waits import PUBLIC
 from corral.node.answers.causes import cause_of_node, cause_of_participant
@@ -36,6 +38,7 @@ from corral.node.supervision.participants import Local
 
 Arguments = dict[str, Any]
 FENCES_SHOWN: Final = 8  # in the state of a node
+DATED_KINDS: Final = ("link", "view", "fence")
 
 log = logging.getLogger("corral.status")
 
@@ -63,6 +66,7 @@ class Answers:
             "figures": self._figures,
             "groups": self._groups,
             "history": self._history,
+            "history.dated": self._dated_history,
             "host": self._host,
             "leave": self._leave,
             "lock.deadlocks": self._deadlocks,
@@ -387,11 +391,23 @@ class Answers:
         # Released programs unpack exactly three values.
         return entries if arguments.get("codes") is True else [[each.at, each.kind, each.text] for each in entries]
 
+    def _dated_history(self, _arguments: Arguments) -> list[DatedEntry]:
+        world, entries = self._node.world, self._node.event_log.since(0)
+        boot_ns = world.wall_ns() - world.now()
+        return [DatedEntry((boot_ns + each.at) / SECOND, each) for each in entries if each.kind in DATED_KINDS]
+
     def _join(self, _arguments: Arguments) -> None:
-        view = self._node.view
+        node, view, suspect = self._node, self._node.view, self._node.agreement.links.suspicion
         if view is not None and view.quorate:
-            raise ClusterError(f"this node is a member, so there is no wait to end: {self.summary()}")
-        self._node.agreement.join_now()
+            is_out = suspect is not None and suspect.node not in view.nodes
+            where = f"node {node.names.label(suspect.node)}" if suspect and is_out else "the node that was left out"
+            raise ClusterError(f"this node is a member, so it has no wait to end; run this command on {where}")
+        if node.agreement.membership.probation_ends == FOREVER:
+            raise ClusterError(
+                f"this node has no wait to end, and joins as soon as it can; it is {self.summary()}; "
+                "`corral cman status` shows its links"
+            )
+        node.agreement.join_now()
 
     def _leave(self, _arguments: Arguments) -> Any:
         self._node.world.spawn(self._leave_cluster(), "leave the cluster")
