@@ -230,6 +230,8 @@ class Keeper:
             return await self._reserve(keys, view)
         if not standing.sweeps:
             return False
+        if self._cleared_in == view.id and any(Key.decode(key).node not in view.nodes for key in strangers):
+            await self.site.consult(view)  # The key may belong to a newer view, which has left this node out.
         if await self.remove(self.confirmed, strangers, keys.reservation, lambda: self.site.standing().view == view):
             return True
         self._refused |= await self.disk.read() == keys
