@@ -82,6 +82,7 @@ class RecoveryCoordinator:
         self._waiting_joins: dict[tuple[str, MemberId], tuple[Join, Instant]] = {}  # and since when
         self._noted: dict[tuple[str, MemberId], set[NodeId]] = {}  # nodes that have the process of that join on disk
         self._unreachable: dict[tuple[str, MemberId, MemberId], Instant] = {}
+        self._broken_at: dict[frozenset[MemberId], Instant] = {}  # the last report about each pair
         self._evicted: set[MemberId] = set()
 
     @property
@@ -281,6 +282,7 @@ class RecoveryCoordinator:
         if not any(message.group in ("", group.name) for group in groups_of(self._announced, message.member)):
             self._refuse(message, "it is not a member")
         self._unreachable = {k: v for k, v in self._unreachable.items() if message.member not in k[1:]}
+        self._broken_at = {pair: at for pair, at in self._broken_at.items() if message.member not in pair}
         self._advance()
 
     # -- participants that cannot reach each other
@@ -297,7 +299,7 @@ class RecoveryCoordinator:
             return
         if key in self._unreachable:
             return  # reported again, in the round that the first report has begun
-        self._unreachable[key] = now
+        self._unreachable[key] = self._broken_at[frozenset(key[1:])] = now
         self._arm()
         # Messages of the broken session are lost, so the group needs a new round even with the same members.
         self._change(group)
@@ -314,12 +316,13 @@ class RecoveryCoordinator:
 
     def _evict_unreachable(self, now: Instant, suspect: NodeId | None) -> None:
         """Evicts one of two participants without a session for `recover`: the one on the suspect, or else the one with
-        fewer peers, or else the one with the higher id."""
+        fewer peers, or else the one that has lately lost more sessions, or else the one with the higher id."""
         for key, since in sorted(self._unreachable.items()):
             group, member, peer = key
             if not self._mutual(key) or now - since < self._timing.recover_ns or {member, peer} & self._evicted:
                 continue
-            victim = max(member, peer, key=lambda m: (m.node == suspect, self._unreached(group, m), m))
+            broken = [m for pair, at in self._broken_at.items() if now - at < self._timing.shaky_for_ns for m in pair]
+            victim = max(member, peer, key=lambda m: (m.node == suspect, self._unreached(group, m), broken.count(m), m))
             self._evicted.add(victim)
             other = peer if victim == member else member
             reason = f"it and {other} of {group} could not talk for {self._timing.recover_ns / 1e9:g} s"

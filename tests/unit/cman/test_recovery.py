@@ -497,6 +497,20 @@ def test_of_two_members_without_a_session_the_one_on_the_suspect_is_evicted() ->
     assert [line.partition(":")[0] for line in cluster.told() if "evict" in line] == ["1 evict 1.1"]
 
 
+def test_of_two_members_without_a_session_the_one_that_has_lost_others_too_is_evicted() -> None:
+    cluster = active(1, 2, 3)
+    one, two, three = (cluster.join(node, "dlm:home", 1) for node in (1, 2, 3))
+    cluster.step(1, LocalReach(one, "dlm:home", three, down=True))
+    cluster.step(3, LocalReach(three, "dlm:home", one, down=True))
+    for down in (True, False):
+        cluster.step(2, LocalReach(two, "dlm:home", one, down=down))
+        cluster.settle()
+    cluster.now = RECOVER
+    cluster.step(1, TICK)
+    cluster.settle()
+    assert [line.partition(":")[0] for line in cluster.told() if "evict" in line] == ["1 evict 1.1"]
+
+
 def test_of_two_members_without_a_session_the_one_with_fewer_peers_is_evicted() -> None:
     # 1 waits for 2 and sends nothing to 3, so only 3 has noticed that there is no session between 1 and 3.
     cluster = active(1, 2, 3)

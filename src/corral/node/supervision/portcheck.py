@@ -40,6 +40,7 @@ CONNECT_MIN_NS: Final = SECOND  # A TLS handshake is slow on a saturated machine
 CONNECT_MAX_NS: Final = 4 * SECOND
 PAUSE_MAX_NS: Final = 500 * MILLISECOND  # between two tests
 REMEMBERED_NS: Final = 900 * SECOND  # A closed port is reported for this long, unless a later test passes.
+SLOW: Final = "the port is open, but the handshake has not ended in time"  # This is no sign of a firewall.
 
 
 class _Request(msgspec.Struct, frozen=True):
@@ -51,7 +52,7 @@ class _Request(msgspec.Struct, frozen=True):
 
 class _Result(NamedTuple):
     """The result of one test. A member that is in neither list gave no evidence, because it or its node is silent,
-    or because the network of one end is suspected."""
+    or because the network of one end is slow or suspected."""
 
     reached: list[MemberId]
     closed: list[ClosedPort]
@@ -266,7 +267,8 @@ class PortTests:
                 result.reached.append(entry.member)
                 self._closed.pop((me, node), None)
                 self._closed.pop((source, me), None)
-        closed = (port for port in result.closed if self._recovery.suspect not in (port.source, port.target))
+        suspect = self._recovery.suspect
+        closed = (port for port in result.closed if port.error != SLOW and suspect not in (port.source, port.target))
         return result._replace(closed=list(dict.fromkeys(closed)))
 
     async def _ask_to_connect(self, join: LocalJoin, nodes: Iterable[NodeId]) -> dict[NodeId, answers.Reached | None]:
@@ -330,12 +332,13 @@ class PortTests:
         return attempts[0].result()
 
     async def _try(self, address: str, node: NodeId) -> str:
-        limit = to_seconds(self._connect_ns())
+        limit, reached = to_seconds(self._connect_ns()), asyncio.Event()
         try:
             async with asyncio.timeout(limit):  # With large packets, a wrong MTU would look like a firewall.
-                connection = await self._world.network.connect(address, node, _Silent(), small_packets=True)
+                connect = self._world.network.connect
+                connection = await connect(address, node, _Silent(), small_packets=True, reached=reached.set)
         except TimeoutError:
-            return f"no answer within {limit:g} s"
+            return SLOW if reached.is_set() else f"no answer within {limit:g} s"
         except ConnectionRefusedError:
             return "connection refused"
         except (OSError, ValueError) as error:
