@@ -6,7 +6,7 @@ coordinator waits for the rest. A member that has died during the outage costs t
 CMAN-25  After a loss of the quorum, a view of several nodes with a member that has not restarted leaves out another
          member only after a wait. That is as long as its coordinator has been without a quorum, at least `form` and at
          most `rejoin`. A coordinator that has restarted takes that time from the others. The wait is `form` if a node
-         of the view lacks the flag PATIENT.
+         of the view lacks the flag PATIENT. A newcomer does not wait for a member that has failed to answer it.
 """
 
 from typing import Final, final
@@ -85,14 +85,17 @@ class LateMembers:
         return self._local.view is not None and self._local.view.quorate and not self._is_cut_off
 
     def _missing(self, target: WantedView) -> tuple[NodeId, ...]:
-        """Returns the members that may still return: those that have neither left nor restarted."""
+        """Returns the members that may still return: those that have neither left nor restarted. If a newcomer waited
+        for one that does not answer, the others could have a quorum, and would pass over it and fence it."""
         local, peers = self._local, self._peers
         assert local.newest is not None
         settled = {*target.members, *peers.leavers(), *local.state.left}
+        stalled = {node for node, until in peers.stalled.items() if self._is_new and until > self._counted_at}
         return tuple(
             member.node
             for member in local.newest.members
-            if member not in settled and (member.node not in peers.rows or peers.linked(member))
+            if member not in settled
+            and (member.node not in peers.rows or (peers.linked(member) and member.node not in stalled))
         )
 
     def _limit_ns(self, target: WantedView) -> Nanoseconds:

@@ -293,7 +293,6 @@ class Proposer:
             return
         if NodeIncarnation(peer.node, peer.incarnation) not in attempt.members:
             return
-        self._misses.pop(peer.node, None)
         self._add(now, attempt, peer.node, promise)
 
     def _add(self, now: Instant, attempt: ViewAttempt, node: NodeId, promise: Promise) -> None:
@@ -339,6 +338,7 @@ class Proposer:
             return
         if NodeIncarnation(peer.node, peer.incarnation) not in attempt.members:
             return
+        self._misses.pop(peer.node, None)  # A promise is not enough, because the proposal is much larger.
         attempt.accepts.add(peer.node)
         if not attempt.missing():
             self._complete(now, attempt)
@@ -398,6 +398,7 @@ class Proposer:
                 del self._misses[node]
                 self._peers.stalled[node] = now + self._timing.stalled_ns
         self._abandon(now, at_once=False)
+        self._retry_at = min(self._retry_at, now + self._timing.phase_ns // 2)  # before the others lose `patience`
 
     def _abandon(self, now: Instant, *, at_once: bool) -> None:
         """Gives up the attempt. Its members stay stopped, so this node tries again."""
