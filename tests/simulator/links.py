@@ -5,10 +5,11 @@ added. The first one that drops decides; delays are added. A partition is a `Cut
 a `Cut` on one direction only. Each rule acts on datagrams and on all packets of TCP, also on its acknowledgements.
 """
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from random import Random
 from typing import Final, Protocol
 
+from corral.base.time import SECOND
 from tests.simulator.knobs import Knobs, skewed
 
 DROP: Final = -1
@@ -68,6 +69,29 @@ class Delay:
 
     def judge(self, rng: Random, size: int) -> int:
         return rng.randrange(self.low, self.high + 1)
+
+    def copies(self, rng: Random) -> int:
+        return 0
+
+
+class Policer:
+    """The port passes `rate` bytes a second, in bursts of two full packets. Heartbeats get through, and TCP crawls."""
+
+    BURST: Final = 3000
+    HEADERS: Final = 66
+
+    def __init__(self, rate: int, now: Callable[[], int]) -> None:
+        self.rate = rate
+        self._now = now
+        self._empty_at = 0  # The bucket would have been empty then.
+
+    def judge(self, rng: Random, size: int) -> int:
+        empty_at = max(self._empty_at, self._now() - self.BURST * SECOND // self.rate)
+        empty_at += (size + self.HEADERS) * SECOND // self.rate
+        if empty_at > self._now():
+            return DROP
+        self._empty_at = empty_at
+        return 0
 
     def copies(self, rng: Random) -> int:
         return 0

@@ -371,7 +371,7 @@ class ReturnDelay(Probation, frozen=True, tag="return_delay"):
     def phrase(self, label: Label = str) -> str:
         return (
             "a stable network: the members suspect the network of this node, and admit it in "
-            f"{self.seconds:.0f} s, or earlier if its links stay without faults"
+            f"{self.seconds:.0f} s, or earlier if its links stay without faults, but not while they drop large packets"
         )
 
 

@@ -68,6 +68,13 @@ class LinksNarrow(NamedTuple):
     nodes: frozenset[NodeId]
 
 
+class MessageWaits(NamedTuple):
+    """A heartbeat of that node has just arrived, and it has not acknowledged the message `number` of its session."""
+
+    node: NodeId
+    number: int
+
+
 class KeyRemoved(NamedTuple):
     """A disk shows that the others have fenced this incarnation, which ends now."""
 
@@ -275,6 +282,7 @@ HeartbeatEvent = (
     | StateHangs
     | ViewWaits
     | LinksNarrow
+    | MessageWaits
     | Tick
 )
 

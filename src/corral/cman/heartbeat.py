@@ -43,6 +43,7 @@ from corral.cman.events import (
     LinkDown,
     LinksNarrow,
     LinkUp,
+    MessageWaits,
     Proved,
     RecordChanged,
     Row,
@@ -84,6 +85,8 @@ class HeartbeatLink:
         self.row = Row(peer.incarnation, frozenset(), 0)  # from its newest heartbeat
         self.reported: object = None  # the fields from which `row` was made
         self.was_paused = False
+        self.waiting: tuple[int | None, int] = (None, 0)  # the session and number of a message without acknowledgement
+        self.waiting_since: Instant = 0
         self.wait_until: Instant = 0  # It asks this node not to join before this time.
 
 
@@ -175,6 +178,8 @@ class HeartbeatEngine:
             self._view_waits()
         elif isinstance(event, LinksNarrow):
             self._bad.narrow = self.returns.narrow = event.nodes
+        elif isinstance(event, MessageWaits):
+            self._message_waits(now, event)
         elif isinstance(event, Accepted):
             self._accepted(now, event.view)
         elif isinstance(event, Installed):
@@ -267,6 +272,17 @@ class HeartbeatEngine:
                 link.outlasts_since = None
                 self._expiry = min(self._expiry, self._expires(link))
 
+    def _message_waits(self, now: Instant, event: MessageWaits) -> None:
+        if (link := self._links.get(event.node)) is not None:
+            message = link.session, event.number
+            if message != link.waiting or self._was_paused(now, link):
+                link.waiting, link.waiting_since = message, now
+            self._bad.measured(now, link.node, now - link.waiting_since)
+
+    def _was_paused(self, now: Instant, link: HeartbeatLink) -> bool:
+        """Returns whether one of the two processes has lately been paused. Then a delay is no sign of a bad link."""
+        return link.was_paused or now < self._paused_until
+
     def _expires(self, link: HeartbeatLink) -> Instant:
         """Returns the time at which a link expires: `detect` after the newest message of the peer. The peer cannot
         acknowledge a heartbeat before it was sent, so a missing acknowledgement counts from the sending."""
@@ -306,13 +322,13 @@ class HeartbeatEngine:
             return  # late or repeated: it contains nothing new
         link.counter = beat.counter
         link.counter_at = link.received_at = now
+        link.was_paused = beat.was_paused
         if beat.ack > link.ack:
             self._measure(now, link, beat)
             link.ack = beat.ack
             link.ack_at = now
         elif beat.ack == 0:
             self._beat_soon(now)  # the peer has received no heartbeat of ours yet
-        link.was_paused = beat.was_paused
         link.wait_until = now + beat.wait_ms * MILLISECOND if beat.wait_ms else 0
         reported = beat.up, beat.flags, beat.silent, beat.shaky, beat.wait_ms > 0
         if reported != link.reported:
@@ -333,10 +349,8 @@ class HeartbeatEngine:
                 self._extend_lease(now)
 
     def _measure(self, now: Instant, link: HeartbeatLink, beat: Heartbeat) -> None:
-        """Measures the time to the peer and back, without the time for which the peer held the counter. A heartbeat
-        may have waited for a process that was paused, and then it says nothing about the network."""
-        was_paused = beat.was_paused or now < self._paused_until
-        if beat.held_us > 0 and self._counter - beat.ack < HISTORY and not was_paused:
+        """Measures the time to the peer and back, without the time for which the peer held the counter."""
+        if beat.held_us > 0 and self._counter - beat.ack < HISTORY and not self._was_paused(now, link):
             found = now - self._sent_at[beat.ack % HISTORY] - beat.held_us * MICROSECOND
             if found > 0:
                 link.round_trip_ns = (7 * link.round_trip_ns + found) // 8 if link.round_trip_ns else found

@@ -122,6 +122,10 @@ class SessionEngine:
         return self._sent - self._acked
 
     @property
+    def oldest_queued(self) -> int:
+        return self._acked + 1 if self._acked < self._sent else 0
+
+    @property
     def queued_bytes(self) -> int:
         return self._unacked_bytes
 

@@ -307,6 +307,11 @@ class NativeComm:
         session = self._up.get(peer)
         return 0 if session is None else session.queued_bytes
 
+    def oldest_queued(self, peer: MemberId) -> int:
+        """Returns the number in its session of the oldest message that this peer has not acknowledged, or 0."""
+        session = self._up.get(peer)
+        return 0 if session is None else session.oldest_queued
+
     def datagram(self, peer: MemberId, payload: bytes) -> None:
         """Sends a datagram on all links with best effort: authenticated, at most PAYLOAD_MAX bytes, dropped without a
         session, unless its PeerDown has `datagrams_pass`. It is delivered at most once."""

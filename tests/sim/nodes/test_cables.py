@@ -5,6 +5,7 @@ import pytest
 from corral.base.errors import ClusterError
 from corral.base.time import SECOND
 from corral.cman import heartbeat
+from corral.fence.keeper import Keeper
 from corral.monitor.explain.choice import Target
 from corral.monitor.explain.gathering import Gathering, ask_cluster
 from corral.monitor.explain.network import CALM_SECONDS, stories
@@ -16,8 +17,10 @@ from corral.node.answers.causes import cause_of_node
 from tests.sim.replay import run_seeds
 from tests.simulator import harness
 from tests.simulator.links import Cut, Delay, Narrow
+from tests.simulator.network import DROP
 from tests.support.nodes import cables
 from tests.support.plants.beside import caught_by
+from tests.support.plants.source import rewrite
 
 pytestmark = pytest.mark.slow
 
@@ -104,10 +107,42 @@ def test_a_node_whose_port_drops_large_packets_stays_out_until_the_repair(bad):
     harness.run(1, story)
 
 
-def test_the_slow_port_of_another_node_is_not_taken_for_a_firewall():
+async def end_session(cluster, number, other):
+    async def end():
+        cluster.node(number).parts.comm.end_session(cluster.node(other).me.corrald(), "for a test")
+
+    await cluster.machine(number).running("corrald").call(end())
+
+
+def test_a_node_that_is_left_out_does_not_remove_the_key_of_a_newcomer_under_its_last_lease():
     async def story(sim):
         cluster = await working(sim, 5)
-        slow = sim.network.lay(Delay(7 * SECOND // 10, 7 * SECOND // 10), ["n5"], ["n1", "n2", "n3", "n4"], both=True)
+        cluster.protect([1, 3, 4])
+        cluster.machine(5).power_cut()
+        await cluster.wait(8)
+        sim.network.firewall = lambda source, target, port: DROP if "n2" in (source, target) else ""
+        await cables.disturb(cluster, "joins", 5)
+        await cluster.wait(4)
+        for number in (1, 3, 4):  # Its heartbeats go on, but it cannot learn of the next view.
+            await end_session(cluster, number, 2)
+        await cluster.wait(4)
+        await end_session(cluster, 1, 3)
+        await cluster.wait(10)
+        assert cluster.node(1).view.nodes == (1, 3, 4, 5)
+
+    harness.run(1, story)
+
+
+@caught_by("CMAN-27", test_a_node_that_is_left_out_does_not_remove_the_key_of_a_newcomer_under_its_last_lease)
+def test_plant_a_new_key_is_removed_without_a_key_round(patch):
+    rewrite(patch, Keeper, "_secure", "await self.site.consult(view)", "pass")
+
+
+@pytest.mark.parametrize("others", [["n1", "n2", "n3", "n4"], ["n2"]])
+def test_the_slow_port_of_another_node_is_not_taken_for_a_firewall(others):
+    async def story(sim):
+        cluster = await working(sim, 5)
+        slow = sim.network.lay(Delay(7 * SECOND // 10, 7 * SECOND // 10), ["n5"], others, both=True)
         await cluster.wait(5)
         cluster.machine(2).running("worker").kill()
         await cluster.wait(30)

@@ -4,8 +4,9 @@
     make sim BODY=cables.files SEED=n    3 or 5 nodes with a filesystem
     make sim BODY=cables.large SEED=n    32 nodes with locks
 
-The port loses packets, flaps, delays them, drops the large ones, or reaches only some nodes. Meanwhile another node may
-join, restart or lose its power, if the rest is still a quorum without the bad one.
+The port loses packets, flaps, delays them, limits their rate, drops the large ones, or reaches only some nodes.
+Meanwhile its own node may reboot. Another one may join, restart or lose its power, if the rest is still a quorum
+without the bad one.
 """
 
 from collections import Counter
@@ -14,7 +15,7 @@ import msgspec
 
 from corral.base.time import MILLISECOND, SECOND
 from corral.config.fence import reservation_fencing
-from tests.simulator.links import Cut, Delay, Loss, Narrow
+from tests.simulator.links import Cut, Delay, Loss, Narrow, Policer
 from tests.support.mounts import files
 from tests.support.nodes import keyed
 from tests.support.nodes.nodes import Violation
@@ -30,7 +31,8 @@ class Cabled:
 
     def __init__(self, *arguments, **options):
         self.healthy = {}  # node -> the process of its worker
-        self.spared = set()  # the incarnations of these nodes, and of one that restarts
+        self.spared = set()  # the incarnations of these nodes, and of one that restarts or joins
+        self.newcomer = 0  # Each further incarnation of this node is spared too.
         self.served_at = {}
         self.longest_stop = self.longest_wait = 0
         super().__init__(*arguments, **options)
@@ -62,6 +64,8 @@ class Cabled:
             await self.wait(0.25)
 
     def check(self):
+        if (newcomer := self.oracle.living().get(self.newcomer)) is not None:
+            self.spared.add(newcomer.me)
         if lost := sorted(self.spared & self.oracle.fenced):
             raise Violation(f"CMAN-27 the healthy node {lost[0].node} was fenced")
         now = self.sim.now
@@ -102,7 +106,8 @@ class Port:
         way, others = self.rng.choice(ways), others or self.others
         sides = (others, [self.name]) if way == "in" else ([self.name], others)
         laid = self.sim.network.lay(rule, *sides, both=way == "both")
-        self.sim.note(f"fault of {self.name}: {type(rule).__name__} {vars(rule)}, {way}, with {' '.join(others)}")
+        settings = {name: value for name, value in vars(rule).items() if not name.startswith("_")}
+        self.sim.note(f"fault of {self.name}: {type(rule).__name__} {settings}, {way}, with {' '.join(others)}")
         self.laid += laid
         return laid
 
@@ -128,6 +133,10 @@ class Port:
         high = self.rng.choice((300, 1000, 2000, 4000)) * MILLISECOND
         self.lay(Delay(self.rng.choice((0, high // 2)), high))
 
+    async def limits_the_rate(self):
+        rate = self.rng.choice((750, 1250, 2000)) * len(self.others)
+        self.lay(Policer(rate, lambda: self.sim.now), ways=("in", "out"))
+
     async def drops_large_packets(self):
         self.lay(Narrow(1400))
 
@@ -146,23 +155,32 @@ class Port:
             self.lay(Cut(), [other])
 
 
-FAULTS = ("loses", "loses", "flaps", "flaps", "delays", "drops_large_packets", "flaps_and_drops_large_packets")
+FAULTS = (*2 * ("loses", "flaps"), "delays", "limits_the_rate", "drops_large_packets", "flaps_and_drops_large_packets")
 
 
 async def disturb(cluster, event, number):
     """Something that happens to another node while the port is bad."""
     machine = cluster.machine(number)
     cluster.sim.note(f"fault of n{number}: it {event}")
-    if event == "joins":
-        machine.boot()
-    elif event == "restarts":
+    if event == "restarts":
         node = cluster.node(number)
         cluster.spared.add(node.me)
         node.world.spawn(node.departure.leave(restarts=True), "restart")
-    elif event == "fails":
-        machine.power_cut()
-        await cluster.sim.wait_until(cluster.sim.now + cluster.sim.rng.randrange(20 * SECOND))
+    else:
+        if event == "fails":
+            machine.power_cut()
+            await cluster.sim.wait_until(cluster.sim.now + cluster.sim.rng.randrange(20 * SECOND))
         machine.boot()
+    cluster.newcomer = number
+
+
+async def reboot(cluster, number):
+    sim, machine = cluster.sim, cluster.machine(number)
+    await sim.wait_until(sim.now + sim.rng.randrange(20 * SECOND))
+    sim.note(f"fault of n{number}: it reboots")
+    machine.power_cut()
+    await sim.wait_until(sim.now + sim.rng.randrange(10 * SECOND))
+    machine.boot()
 
 
 async def play(cluster):
@@ -184,6 +202,8 @@ async def play(cluster):
     await cluster.wait(rng.uniform(0, rng.choice((0.3, 3, 30))))
     if event:
         tasks.append(sim.loop.create_task(disturb(cluster, event, other)))
+    if rng.random() < 0.25:
+        tasks.append(sim.loop.create_task(reboot(cluster, bad)))
     await cluster.wait(FAULT_SECONDS)
     for task in tasks:
         if not task.cancel():

@@ -173,8 +173,7 @@ async def loses_only_the_coordinator(cluster):
     network.heal()
     await cluster.wait(6)  # A node that nobody hears is no suspect before it returns.
     named = {each.fields["node"] for each in node.event_log.since(began) if each.code == "link.suspect"}
-    may_tie = len(healthy) == 2  # A few lost heartbeats between the other two give each node two bad links.
-    if view.nodes != healthy or (named != {1} and (named or not may_tie)):
+    if view.nodes != healthy or named != {1}:
         raise Violation(f"CMAN-27 after the upgrade, the suspects {sorted(named)} have led to {view}")
 
 

@@ -19,6 +19,7 @@ from corral.cman.events import (
     LeaseLapsed,
     LinkDown,
     LinkUp,
+    MessageWaits,
     Proved,
     RecordChanged,
 )
@@ -546,6 +547,15 @@ def test_a_link_with_a_long_and_steady_delay_is_shaky(beats, was_paused, shaky):
     for _ in range(2 * TIMING.shaky_for_ns // BEAT):
         bench.converse(BEAT, 3)
         bench.receive(2, ack=bench.newest(2).counter - beats, held_us=1, was_paused=was_paused)
+    assert reports(bench) == ((), shaky)
+
+
+@pytest.mark.parametrize(("step", "was_paused", "shaky"), [(0, False, (2,)), (0, True, ()), (1, False, ())])
+def test_a_link_whose_messages_are_stuck_while_heartbeats_arrive_is_shaky(step, was_paused, shaky):
+    bench = silent_for(0)
+    for beat in range(5):
+        bench.converse(BEAT, 2, 3, was_paused=was_paused)
+        bench.step(MessageWaits(2, 7 + step * beat))
     assert reports(bench) == ((), shaky)
 
 

@@ -22,7 +22,7 @@ from corral.cman.suspects.find import suspect_of
 from corral.cman.suspects.removals import Removals
 from corral.cman.suspects.returns import FORGET_NS, Returns
 from corral.cman.timing import RETURN_MAX, Timing
-from corral.cman.wire import SUSPECTS, Nack, Prepare
+from corral.cman.wire import SUSPECTS, Nack, Prepare, Propose
 from tests.support.plants.beside import caught_by
 from tests.support.plants.source import rewrite
 from tests.unit.cman.bench import TIMING, Bench
@@ -50,6 +50,13 @@ def test_the_suspect_has_two_bad_links_and_more_than_any_other(shaky, absent, su
     rows = {node: Row(10, nodes - {node}, SUSPECTS, shaky=frozenset(shaky.get(node, ()))) for node in nodes}
     assert suspect_of(rows) == suspect
     assert suspect_of(rows | {4: rows[4]._replace(flags=0)}) is None
+
+
+def test_silent_links_decide_between_nodes_with_equally_many_bad_ones():
+    nodes = frozenset((1, 2, 3))
+    rows = {node: Row(10, nodes - {node}, SUSPECTS, shaky=nodes - {node}) for node in nodes}
+    assert suspect_of(rows | {1: rows[1]._replace(silent=frozenset((2,)))}) is None
+    assert suspect_of(rows | {1: rows[1]._replace(silent=frozenset((2, 3)))}) == Suspect(1, (2, 3))
 
 
 # --- the choice ------------------------------------------------------------------------------------------------------
@@ -190,6 +197,38 @@ def test_a_newcomer_that_does_not_answer_does_not_cost_the_coordinator(old):
 @caught_by("CMAN-27", lambda: test_a_newcomer_that_does_not_answer_does_not_cost_the_coordinator((5,)))
 def test_plant_a_coordinator_is_passed_over_for_a_newcomer(patch):
     patch.setattr(Proposer, "_only_grows", lambda self, target: False)
+
+
+class Choking(Cables):
+    """The node `chokes` gets every message but the large proposal."""
+
+    chokes = None
+
+    def receive(self, node, sender, message):
+        if node != self.chokes or not isinstance(message, Propose):
+            super().receive(node, sender, message)
+
+
+@pytest.mark.parametrize(("newcomer", "chokes"), [(2, 2), (1, 4)])
+def test_a_node_that_promises_and_never_accepts_goes_alone(newcomer, chokes):
+    bench = Choking()
+    bench.start(*(node for node in bench.nodes if node != newcomer))
+    bench.link_all()
+    bench.sleep(2 * DETECT)
+    bench.chokes = chokes
+    bench.start(newcomer)
+    bench.link_all()
+    bench.sleep(3 * DETECT)
+    assert bench.members(3) == tuple(node for node in bench.nodes if node != chokes)
+
+
+def test_a_coordinator_is_not_passed_over_in_its_pause_after_many_failures():
+    bench = Cables().whole()
+    bench[1]._proposer._failures = 8
+    bench.deaf.add(3)
+    bench.kill(5)
+    bench.sleep(4 * DETECT)
+    assert bench.members(2) == (1, 2, 4)
 
 
 def test_a_newcomer_may_leave_out_the_suspect_when_the_members_want_that_too():

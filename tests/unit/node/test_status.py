@@ -111,6 +111,7 @@ def test_the_cause_for_which_a_fence_waits_appears_once(fence, logged):
 def test_the_log_has_the_return_of_a_lease_as_well_as_its_lapse():
     logged = []
     node = SimpleNamespace(
+        node=1,
         lapses=0,
         keys=None,
         page=SimpleNamespace(publish=lambda *_: None),

@@ -15,13 +15,19 @@ def all_report(rows: Mapping[NodeId, Row]) -> bool:
 
 
 def suspect_of(rows: Mapping[NodeId, Row]) -> Suspect | None:
-    """Returns the node with more bad links than any other, and at least two. A node that nobody hears has none."""
+    """Returns the node with more bad links than any other, and at least two. If there is none, only the silent links
+    count, because one old mark would hide the suspect among three nodes. A node that nobody hears has no bad links."""
     if not any(row.silent or row.shaky for row in rows.values()) or not all_report(rows):
         return None
     heard = frozenset(rows).union(*(row.up for row in rows.values()))
+    by_all = _most_often({node: (row.silent | row.shaky) & heard for node, row in rows.items()})
+    return by_all or _most_often({node: row.silent & heard for node, row in rows.items()})
+
+
+def _most_often(bad: Mapping[NodeId, frozenset[NodeId]]) -> Suspect | None:
     ends: dict[NodeId, set[NodeId]] = {}
-    for node, row in rows.items():
-        for other in (row.silent | row.shaky) & heard - {node}:
+    for node, others in bad.items():
+        for other in others - {node}:
             ends.setdefault(node, set()).add(other)
             ends.setdefault(other, set()).add(node)
     ranked = sorted(ends, key=lambda node: len(ends[node]), reverse=True)

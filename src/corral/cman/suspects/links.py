@@ -2,7 +2,8 @@
 
 A link is *silent* while its heartbeats or acknowledgements are `shaky_after` late. That is also how a crash looks. So
 the link becomes *shaky*, and stays so for `shaky_for`, only when the peer shows that it has run all the time.
-A steady delay makes no gap, so a link is also shaky while a round trip takes `shaky_after`.
+A steady delay makes no gap, and heartbeats may pass where TCP does not. So a link is also shaky while the round trip of
+a heartbeat or of a message takes `shaky_after`.
 """
 
 from typing import Final, final

@@ -95,7 +95,7 @@ class Gathering:
                     self._facts.service_waits.extend((node, wait) for wait in state.service_waits)
 
     async def _list_histories(self, target: Target) -> None:
-        """All members see much the same, so the logs of a few are enough. An earlier version has none to give."""
+        """All members see much the same, so the logs of a few are enough."""
         facts = self._facts
         if target.text is None or target.node:
             linked = [each.id for each in facts.memberships[facts.asked].nodes if each.link == "up"]

@@ -16,7 +16,7 @@ from corral.base.ids import MemberId, NodeId, NodeIncarnation
 from corral.base.time import SECOND, Instant, Nanoseconds
 from corral.base.view import QuorumRecord
 from corral.base.world import World
-from corral.cman.events import Proved
+from corral.cman.events import MessageWaits, Proved
 from corral.cman.heartbeat import HeartbeatEngine
 from corral.cman.loss import HeartbeatGaps
 from corral.cman.presence import LeaseEnds, Leaving, PresenceEngine
@@ -154,6 +154,8 @@ class HeartbeatLinks:
             self.undecodable += 1
             return
         self.feed(Received(peer, message))
+        if number := self._comm.oldest_queued(peer):
+            self.feed(MessageWaits(peer.node, number))
 
 
 @final
