@@ -5,6 +5,7 @@ import subprocess
 from pathlib import Path
 from typing import Final
 
+from tests.support import builds
 from tests.support.san import shape as names
 from tests.support.san.shape import CLUSTER, CONTROL, TARGET, Shape
 
@@ -142,6 +143,7 @@ def node_files(directory: Path, shape: Shape, node: int) -> dict[str, str]:
         "etc/hostname": f"{names.host_name(node)}\n",
         "etc/machine-id": f"{node:032x}\n",
         "etc/fstab": "",
+        "etc/ld.so.preload": "/etc/rig/pages.so\n",
         "etc/shadow": "root:*:19000::::::\n",
         "root/.bashrc": "",
         "etc/iscsi/initiatorname.iscsi": f"InitiatorName={IQN}:{names.host_name(node)}\n",
@@ -185,6 +187,7 @@ def make_system(directory: Path, shape: Shape, guest: int) -> None:
     if guest != TARGET:
         files |= node_files(directory, shape, guest)
         links |= node_links(shape, guest)
+        shutil.copy(builds.library("tests/support/san/pages.c"), upper / "etc/rig/pages.so")
     for name in (*files, *links):
         (upper / name).parent.mkdir(parents=True, exist_ok=True)
     for name, text in files.items():
