@@ -168,7 +168,8 @@ class Wheel:
     def write(self, directory: Path) -> Path:
         """Returns the path of the new file."""
         record, information = [], ""
-        with zipfile.ZipFile(directory / self.name, "w", zipfile.ZIP_DEFLATED) as archive:
+        # The usual level takes twice as long, and saves only a tenth of the size.
+        with zipfile.ZipFile(directory / self.name, "w", zipfile.ZIP_DEFLATED, compresslevel=1) as archive:
             for name, content in self._files():
                 digest = base64.urlsafe_b64encode(hashlib.sha256(content).digest()).rstrip(b"=").decode()
                 record.append(f"{name},sha256={digest},{len(content)}")
