@@ -144,7 +144,8 @@ class Machines:
         key, known = directory / "key", directory / "known_hosts"
         subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", key], check=True)
         config = [f"IdentityFile {key}", f"UserKnownHostsFile {known}", f"Port {PORT}", "User root"]
-        config.append("KexAlgorithms curve25519-sha256")  # The default takes several times as long.
+        # The defaults take several times as long.
+        config += ["KexAlgorithms curve25519-sha256", "Ciphers aes128-gcm@openssh.com"]
         with ExitStack() as stack:
             self.network = netns.Network(len(names) + 1)
             stack.callback(self.network.close)
