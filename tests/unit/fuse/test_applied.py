@@ -119,6 +119,7 @@ def test_a_request_from_before_the_reply_proves_nothing() -> None:
     story(body)
 
 
+@pytest.mark.interpreted
 def test_the_wait_ends_with_a_warning_but_not_while_the_reply_is_held_back(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
