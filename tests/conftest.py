@@ -35,9 +35,12 @@ REAL_STARTS = re.compile(r"tests/(installed/|released/|integration/install/|inte
 # One process runs a whole file of tests with real nodes, so the longest files begin first.
 LONGEST = [
     "tests/integration/cluster/test_protected_guests.py",
-    "tests/year/test_year.py",
-    *(f"tests/released/test_{name}.py" for name in ("upgrade", "upgrade_under_load", "stored")),
     "tests/integration/install/test_upgrades.py",
+    "tests/integration/mounts/test_restarts_under_load.py",
+    "tests/integration/install/test_cluster_ssh.py",
+    *(f"tests/integration/cluster/test_{name}.py" for name in ("demo", "node_commands", "datastores")),
+    "tests/year/test_year.py",
+    *(f"tests/released/test_{name}.py" for name in ("upgrade", "upgrade_under_load", "stored", "upgrade_in_place")),
     "tests/integration/mounts/test_killed_restarts.py",
     "tests/integration/cluster/test_certificates.py",
     "tests/integration/install/test_node_ssh.py",
