@@ -84,9 +84,9 @@ test-direct: $(STAMP)  ## direct requests beside clones, kills and losses of pow
 test-clones: $(STAMP)  ## two hosts clone the growing image of a guest, on this kernel and on Linux in user mode (root): CLONES=100 for each host
 	CLONES=$(or $(CLONES),100) $(PYTEST) -s tests/clones
 
-# Daemons, guests and loads use processor time for as long as their test lasts. A third test at once makes each last longer.
+# These tests wait for more than half of their time, so two at once would leave a processor idle.
 test-clusters: $(STAMP)  ## the slow tests with real processes: rolling upgrades, partitions, the demo, other clusters, ssh, Chromium, Prometheus, fsspec, tooz
-	$(PYTEST) -n 2 --dist loadfile --no-loadscope-reorder -m slow $(PROCESSES)
+	$(PYTEST) -n 3 --dist loadfile --no-loadscope-reorder -m slow $(PROCESSES)
 
 test-year: $(STAMP)  ## all features at once under two troubles at a time, judged by a model (root): MINUTES=60 [SEED=n]
 	$(BIN)/python -m tests.year --minutes $(MINUTES) $(if $(filter-out file,$(origin SEED)),--seed $(SEED))
