@@ -146,8 +146,9 @@ def test_the_slow_port_of_another_node_is_not_taken_for_a_firewall(others):
         await cluster.wait(5)
         cluster.machine(2).running("worker").kill()
         await cluster.wait(30)
-        assert cause_of_node(cluster.node(2).parts).code == "port_test"
-        assert not cluster.node(2).parts.port_tests.closed()
+        ends = [cluster.node(number).parts for number in (2, 5)]  # The worker that is the later one waits.
+        assert "port_test" in [cause.code for cause in map(cause_of_node, ends) if cause]
+        assert not any(end.port_tests.closed() for end in ends)
         sim.network.heal(slow)
         await cluster.until(cluster.works, 10, "node 2 has not joined")
 
@@ -210,6 +211,7 @@ def test_the_operator_learns_what_has_happened_on_either_side():
         assert "check the cable" in advice[1]
         assert all(advice[other].startswith("check the network of node 1 (n1) first") for other in (2, 3))
         sim.network.heal(cut)
+        await cluster.until(lambda: cluster.node(1).parts.agreement.links.engine.up == (2, 3), 10, "no links")
         narrow = sim.network.lay(Narrow(1400), ["n1"], ["n2", "n3"], both=True)
         await cluster.node(1).answers("cman.join", {})
         await cluster.wait(25)

@@ -33,7 +33,7 @@ class Cabled:
         self.healthy = {}  # node -> the process of its worker
         self.spared = set()  # the incarnations of these nodes, and of one that restarts or joins
         self.newcomer = 0  # Each further incarnation of this node is spared too.
-        self.served_at = {}
+        self.served_at, self.joins_at = {}, {}
         self.longest_stop = self.longest_wait = 0
         super().__init__(*arguments, **options)
         self.config = msgspec.structs.replace(self.config, detect_ns=DETECT, recover_ns=RECOVER)
@@ -63,10 +63,18 @@ class Cabled:
                 raise Violation(f"SIM-4 {what} within {seconds} s: {states}")
             await self.wait(0.25)
 
+    def lost(self):
+        """Returns the spared incarnations that were fenced. A fence that a clean return has averted does no harm."""
+        if self.spared & self.oracle.fenced:
+            entries = (entry for node in self.oracle.living().values() for entry in node.event_log.since(0))
+            fences = (entry.fields for entry in entries if entry.code == "fence.done")
+            self.spared -= {(each["node"], each["incarnation"]) for each in fences if each["how"] == "member"}
+        return sorted(self.spared & self.oracle.fenced)
+
     def check(self):
         if (newcomer := self.oracle.living().get(self.newcomer)) is not None:
             self.spared.add(newcomer.me)
-        if lost := sorted(self.spared & self.oracle.fenced):
+        if lost := self.lost():
             raise Violation(f"CMAN-27 the healthy node {lost[0].node} was fenced")
         now = self.sim.now
         for number, worker in self.healthy.items():
@@ -78,7 +86,10 @@ class Cabled:
             self.longest_stop = max(self.longest_stop, now - self.served_at[number])
             if self.longest_stop > 3 * RECOVER:
                 raise Violation(f"CMAN-27 the healthy node {number} has not served for three times `recover`")
-            self.longest_wait = max(self.longest_wait, now - self.oracle.last_act.get(number, now))
+            if any(map(node.parts.port_tests.cause_of, node.parts.supervisor.locals)):
+                self.joins_at[number] = now  # The worker sometimes leaves, and its next join may wait for the repair.
+            since = max(self.oracle.last_act.get(number, now), self.joins_at.get(number, 0))
+            self.longest_wait = max(self.longest_wait, now - since)
 
     def works(self):
         acts = self.oracle.last_act

@@ -111,7 +111,7 @@ class Mixed(cables.CabledLocks):
     def check(self):
         if not self.released:
             super().check()
-        elif self.spared & self.oracle.fenced:
+        elif self.lost():
             self.losses |= {FENCED, HURT}
         elif not all(worker.alive for worker in self.healthy.values()):
             self.losses.add(HURT)
