@@ -135,6 +135,7 @@ class Keeper:
         self.aborted: Counter[NodeId] = Counter()
         self.foreign: tuple[int, ...] = ()
         self._cleared_in: ViewId | None = None  # the newest view in which the unit was secured
+        self._first_read: tuple[ViewId, tuple[int, ...]] | None = None  # the keys with which the newest view began
         self._had_key = False
         self._lost = False
         self._refused = False
@@ -167,6 +168,8 @@ class Keeper:
         view = standing.view
         if view is None or view != before:
             return view is not None
+        if self._first_read is None or self._first_read[0] != view.id:
+            self._first_read = view.id, keys.keys
         if keys.reservation is Reservation.OTHER:
             self.secured, self.ready = None, False
             raise UnusableUnit(self._is_foreign("a reservation of another program"))
@@ -230,12 +233,19 @@ class Keeper:
             return await self._reserve(keys, view)
         if not standing.sweeps:
             return False
-        if self._cleared_in == view.id and any(Key.decode(key).node not in view.nodes for key in strangers):
+        if any(self._is_late(key, view) for key in strangers):
             await self.site.consult(view)  # The key may belong to a newer view, which has left this node out.
         if await self.remove(self.confirmed, strangers, keys.reservation, lambda: self.site.standing().view == view):
             return True
         self._refused |= await self.disk.read() == keys
         return False
+
+    def _is_late(self, number: int, view: View) -> bool:
+        """Returns whether an incarnation of this cluster outside the view has registered this key during the view."""
+        assert self._first_read is not None
+        key = Key.decode(number)
+        is_old = any(key._replace(confirmed=each).number in self._first_read[1] for each in (False, True))
+        return key.tag == self.tag and not is_old and not is_of_member(number, self.tag, view)
 
     async def _check_aborts(self, keys: KeyList, view: View) -> None:
         """Raises FenceError if a key may be missing from `keys` because of an abort that has not ended (FENCE-23). The
