@@ -259,3 +259,18 @@ def test_plant_removed_nodes_are_not_known(patch: pytest.MonkeyPatch) -> None:
         return judge(self, *arguments)
 
     patch.setattr(CommEngine, "_judge", forgetful)
+
+
+@pytest.mark.slow
+def test_a_port_that_is_open_on_the_second_link_is_not_closed_because_the_first_one_is_cut() -> None:
+    async def body(cluster: Linked) -> None:
+        cluster.lay(Cut(), "a")
+        await cluster.work(4 * DETECT)
+        cluster.lay(Narrow(1100), "b", [3])
+        cluster.sim.machines["n3"].running("worker").kill()
+        await cluster.keep_running(cluster.sim.now + 3 * RECOVER)
+        parts = cluster.nodes[3].parts
+        assert not parts.port_tests.closed()
+        assert [parts.port_tests.cause_of(member).code for member in parts.supervisor.locals] == ["port_test"]
+
+    story(body, on("ab"))

@@ -315,7 +315,8 @@ class PortTests:
         return min(max(self._config().detect_ns, CONNECT_MIN_NS), CONNECT_MAX_NS)
 
     async def _connect(self, node: NodeId, port: int, announced: str = "") -> str:
-        """Returns "" if a process of that node listens at this port on any link, and otherwise the first error."""
+        """Returns "" if a process of that node listens at this port on any link, SLOW if it may, and otherwise the
+        first error."""
         hosts = [host for entry in self._config().nodes if entry.id == node for host in entry.hosts if host]
         addresses = dict.fromkeys(filter(None, (announced, *(f"{host}:{port}" for host in hosts))))
         attempts: list[asyncio.Task[str]] = [
@@ -329,7 +330,8 @@ class PortTests:
         finally:
             for task in attempts:
                 task.cancel()
-        return attempts[0].result()
+        errors = [task.result() for task in attempts]
+        return SLOW if SLOW in errors else errors[0]
 
     async def _try(self, address: str, node: NodeId) -> str:
         limit, reached = to_seconds(self._connect_ns()), asyncio.Event()
