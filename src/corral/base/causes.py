@@ -17,8 +17,7 @@ REPAIR: Final = "a repair"  # With these words, a mount begins the text of its w
 HELD: Final = "it was repaired, and waits for an operator"  # A mount refuses to begin with these words (GFS-148).
 # These words follow an address in the error of a connection.
 HANDSHAKE_STALLS: Final = (
-    "accepts the connection, but the handshake stalls: probably the MTU of a switch port is too small, unless that "
-    "process hangs"
+    "accepts the connection, but the handshake stalls: that process hangs, or the MTU of a switch port is too small"
 )
 NO_LISTENER: Final = "no process listens"
 Label = Callable[[NodeId], str]  # `3` or `3 (gamma)`

@@ -18,7 +18,7 @@ from corral.ipc.condition import BARRED_MAX, FileCondition, FileState, MountCond
 from corral.ipc.disks import MountDisk
 from corral.ipc.freezes import Freeze
 from corral.ipc.restart import WaitingMount
-from corral.monitor.remedies import MTU_REMEDY, remedy_of
+from corral.monitor.remedies import STALL_REMEDY, remedy_of
 from corral.monitor.steps import NextStep, Site
 from corral.monitor.verdict import CheckCode
 from corral.real.installation import local_node_of
@@ -125,7 +125,7 @@ class NodeAway(HealthFinding, frozen=True):
 
     def next_step(self, site: Site, node: NodeId) -> NextStep:
         if self.stalls:
-            return NextStep(MTU_REMEDY)
+            return NextStep(STALL_REMEDY)
         if self.cut_off:
             text = f"check the network of {site.node(site.asked)} first; only if {site.node(node)} does not run"
             return NextStep(f"{text}, start it there", site.start(node))

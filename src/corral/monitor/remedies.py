@@ -7,7 +7,10 @@ from corral.base import causes
 from corral.base.ids import NodeId
 from corral.ipc.answers import ConfiguredNode, MembershipState
 
-MTU_REMEDY: Final = "test large packets with `ping -M do -s 1472 HOST`, and give the switch ports the MTU of the hosts"
+STALL_REMEDY: Final = (
+    "check whether corrald hangs on that host; if it runs, test large packets with `ping -M do -s 1472 HOST`, and give "
+    "the switch ports the MTU of the hosts"
+)
 REMEDIES: Final[dict[type[causes.WaitCause], str]] = {
     causes.FirstView: "start corrald on the other nodes; `corral cman status` shows why links are down",
     causes.Probation: "wait, because it joins by itself; repair the links that `corral cman status` shows as down",

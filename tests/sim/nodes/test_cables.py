@@ -11,7 +11,7 @@ from corral.monitor.explain.gathering import Gathering, ask_cluster
 from corral.monitor.explain.network import CALM_SECONDS, stories
 from corral.monitor.explain.sentences import Report
 from corral.monitor.health import verdict_of
-from corral.monitor.remedies import MTU_REMEDY
+from corral.monitor.remedies import STALL_REMEDY
 from corral.monitor.snapshot import take_snapshot
 from corral.node.answers.causes import cause_of_node
 from tests.sim.replay import run_seeds
@@ -244,11 +244,21 @@ def test_a_handshake_that_stalls_points_to_the_mtu():
         cluster.machine(1).boot()
         await cluster.wait(8)
         for asked, other in ((1, 2), (2, 1)):
-            assert (await Operator(cluster, asked).advice())[other] == MTU_REMEDY
+            assert (await Operator(cluster, asked).advice())[other] == STALL_REMEDY
             steps, _ = await Operator(cluster, asked).explain(Target())
             assert (steps[0]["kind"], steps[0]["node"]) == ("link", other)
             assert "handshake stalls" in steps[0]["text"]
         with pytest.raises(ClusterError, match="no wait to end, and joins as soon as it can"):
             await cluster.node(1).answers("cman.join", {})
+
+    harness.run(1, story)
+
+
+def test_the_advice_for_a_paused_corrald_begins_with_that_process():
+    async def story(sim):
+        cluster = await working(sim, 3)
+        cluster.machine(3).running("corrald").pause()
+        await cluster.wait(20)
+        assert "hangs" in (await Operator(cluster, 1).advice())[3].partition("ping")[0]
 
     harness.run(1, story)

@@ -17,7 +17,7 @@ from corral.monitor.explain.choice import Target
 from corral.monitor.explain.facts import WaitFacts
 from corral.monitor.explain.mounts import Entry
 from corral.monitor.linkchecks import common_node
-from corral.monitor.remedies import MTU_REMEDY, failed_connections
+from corral.monitor.remedies import STALL_REMEDY, failed_connections
 from corral.monitor.snapshot import names_in
 from corral.real.clock import local_time, timestamp
 
@@ -67,7 +67,7 @@ def network_entries(facts: WaitFacts, target: Target, *, has_waits: bool) -> Ite
         yield {"kind": "network", "text": text, **asdict(suspect)}
     for node, cause in failed_connections(view).items():
         if cause.stalls and (target.text is None or target.node in (node, facts.asked)):
-            text = f"there is no link to node {names_in(view).label(node)}: {cause.error}; {MTU_REMEDY}"
+            text = f"there is no link to node {names_in(view).label(node)}: {cause.error}; {STALL_REMEDY}"
             yield {"kind": "link", "text": text, "node": node}
 
 
