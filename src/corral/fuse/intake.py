@@ -13,7 +13,7 @@ from corral.fuse.control import write_control
 from corral.fuse.direct.table import Threads
 from corral.fuse.negotiation import FuseLimits
 from corral.fuse.statistics import Counts
-from corral.fuse.window import STALLED_NS, TransferWindow
+from corral.fuse.window import BACKGROUND_MIN, STALLED_NS, TransferWindow
 
 RECEIVED_S: Final = 10.0  # the longest wait for the requests that the kernel has queued
 FROZEN_MAX: Final = 1 << 30  # Up to this many bytes of writes can wait for a thaw without blocking other requests.
@@ -83,6 +83,13 @@ class Intake:
             self.window.excuse_stalled(time.monotonic_ns())
             self._notifier.nudge()
         self.adjust()
+
+    def make_room(self, replies: int) -> None:
+        """Lets the kernel send further background requests beside so many replies that are held up. 0 ends that."""
+        self.window.floor = replies and replies + len(self.window.transfers) + BACKGROUND_MIN
+        self.window.adjust()
+        if replies:
+            self._notifier.nudge()
 
     async def all_received(self) -> None:
         """Waits until the kernel's queue is empty, or as many requests have arrived as the queue can hold. The kernel

@@ -21,7 +21,8 @@ Invariants
     FUSE-6  The filesystem gives a file up to another node only when the kernel has applied every reply to SETATTR and
             LINK for it, or after a warning that names the file (see coherence/applied.py).
 
-Requests that a signal may end: see interrupts.py. The bound of the reads and writes that wait: see window.py.
+Requests that a signal may end: see interrupts.py. The bound of the reads and writes that wait: see window.py. Replies
+that can wait for this mount: see readreplies.py.
 
 Caches: the session requests neither the writeback cache nor AUTO_INVAL_DATA, so only notifications drop pages
 (docs/internals/design/fuse.md).
@@ -39,7 +40,7 @@ from corral.api.gfs import O_DIRECT, ROOT, Filesystem
 from corral.base.coroutines import resume
 from corral.base.errors import ClusterError
 from corral.base.hitters import HeavyHitters, Transfers
-from corral.base.time import MILLISECOND
+from corral.base.time import MILLISECOND, Nanoseconds
 from corral.fuse import device as dev
 from corral.fuse import protocol as p
 from corral.fuse import replies
@@ -54,6 +55,7 @@ from corral.fuse.interrupts import READ_ONLY, Signalled
 from corral.fuse.ioctl.freezing import Freezes
 from corral.fuse.negotiation import FuseLimits, UnsupportedKernel, linux_version, negotiate, offered_flags, unsupported
 from corral.fuse.operations import FuseOperations, Payload
+from corral.fuse.readreplies import ReadReplies, is_direct_read
 from corral.fuse.requests import Waiting
 from corral.fuse.restart.barred import Barred
 from corral.fuse.restart.ledger import MINOR, SYNCFS, Ledger
@@ -115,9 +117,12 @@ class Session:
         notifier.intake, notifier.ledger = self.intake, self.ledger
         self._held: Final = None if may_reply is None else HeldReplies(loop, may_reply, self._send_held, self._give_up)
         self.requests.held = self._held
+        self.read_replies: Final = ReadReplies(loop, self.device, self.ledger.requests.remove, self.intake.make_room)
         # These are bound once, because every request uses them.
         self._barrier_threads: Final = notifier.barrier.threads
         self._table: Final = self.operations.table
+        self._mapped: Final = self.operations.mapped.nodes
+        self._deferred: Final = self.read_replies.expected
         self._waiting: Final = self.requests.waiting
         self._window: Final = self.intake.window
         self._forgetting = 0
@@ -141,13 +146,26 @@ class Session:
     @property
     def is_busy(self) -> bool:
         """Returns whether the session has work besides its waiting requests."""
-        return bool(self._background or self._forgetting or (self._held is not None and self._held.replies))
+        is_holding = self._held is not None and bool(self._held.replies)
+        return bool(self._background or self._forgetting) or is_holding or self._is_replying
+
+    @property
+    def _is_replying(self) -> bool:
+        return self.read_replies.is_busy or (self._direct is not None and self._direct.stalls()[0] > 0)
+
+    def stalls(self) -> tuple[Nanoseconds, Nanoseconds]:
+        """Returns for how long the oldest reply has been in the kernel, and for how long threads with further work
+        have made no progress."""
+        reply, still = self.read_replies.stalls()
+        direct = (0, 0) if self._direct is None else self._direct.stalls()
+        return max(reply, direct[0]), max(still, direct[1])
 
     def leave(self) -> None:
         """Ends the session for a restart, and keeps the connection."""
         self.is_serving, self.intake.has_left = False, True
         self.ledger.detach()
         self.notifier.detach()
+        self.read_replies.close()
         if self._direct is not None:
             self._direct.close()
         self.closed.set_result(None)
@@ -191,6 +209,16 @@ class Session:
     def may_reply(self) -> bool:
         held = self._held
         return self.is_serving and (held is None or (not held.replies and held.may_reply()))
+
+    @property
+    def has_mapped_pages(self) -> bool:
+        return bool(self._mapped)
+
+    def reply_in_thread(self, unique: int, data: memoryview) -> bool:
+        if not self.read_replies.has_room:
+            return False
+        self._defer(unique, 0, [data])
+        return True
 
     async def write_back(self, timeout_s: float) -> bool:
         """Writes changes made through memory mappings to the filesystem. Returns False if the time was too short. Does
@@ -270,6 +298,9 @@ class Session:
         if received < p.HEADER_SIZE or length != received or unique == 0:
             self.counts.malformed += 1
             return
+        is_deferred = opcode == p.READ and bool(self._mapped) and is_direct_read(device.header)
+        if is_deferred:
+            self._deferred[unique] = 0
         if not self.is_serving:
             if opcode not in _UNANSWERED:
                 self.refuse(unique)
@@ -304,8 +335,14 @@ class Session:
             # There is no mapping left in case this request has to wait, or a copy costs less than a new mapping.
             copy = (*body[:-1], bytes(body[-1]))
             self._drive(handler(node, head, copy), unique, opcode, node, pid, size, length, copy[-1])
+        elif is_deferred:
+            self._drive(self._read_in_turn(unique, node, head, body), unique, opcode, node, pid, size, length, None)
         else:
             self._drive(handler(node, head, body), unique, opcode, node, pid, size, length, None)
+
+    async def _read_in_turn(self, unique: int, node: int, head: p.Head, body: tuple[Any, ...]) -> Payload:
+        await self.read_replies.reserve(unique, body[2])
+        return await self.operations.read(node, head, body)
 
     def _undecodable(self, opcode: int, unique: int, node: int) -> None:
         if p.LAYOUTS[opcode] is None:
@@ -540,6 +577,9 @@ class Session:
         if not self.is_serving:  # the mount was withdrawn while this request waited
             self.refuse(unique)
             return
+        if unique in self._deferred:
+            self._defer(unique, error, payload)
+            return
         try:
             if error:
                 self.device.send(replies.error(unique, error))
@@ -551,6 +591,11 @@ class Session:
         except OSError as failure:
             self._not_accepted(failure, opcode, node, error, payload)
         self.ledger.requests.remove(unique)
+
+    def _defer(self, unique: int, error: int, payload: Payload) -> None:
+        self.ledger.requests.add(unique)
+        data = payload if isinstance(payload, bytes) else b"".join(payload)
+        self.read_replies.send(unique, replies.error(unique, error) if error else replies.reply(unique, data))
 
     def _not_accepted(self, failure: OSError, opcode: int, node: int, error: int, payload: Payload) -> None:
         """The kernel refused a reply: the connection has ended, the caller has, or the reply is invalid."""
@@ -622,6 +667,9 @@ class Session:
     def refuse(self, unique: int) -> None:
         if self.has_left:
             return  # The guardian or the next process answers it.
+        if unique in self._deferred:
+            self._defer(unique, errno.EIO, b"")
+            return
         try:
             self.device.send(replies.error(unique, errno.EIO))
         except OSError:
@@ -653,8 +701,9 @@ class Session:
             self._failure = self._failure or failure
         if self._direct is not None:
             self._direct.close()
-        # A notifier thread in the kernel still uses the descriptor, until the connection has ended.
-        if await self._loop.run_in_executor(None, self.notifier.join, 1.0):
+        # A thread in the kernel still uses the descriptor, until the connection has ended.
+        self.read_replies.close()
+        if await self._loop.run_in_executor(None, self.notifier.join, 1.0) and not self._is_replying:
             self.device.close()
         self.ledger.close()
         self.intake.close()
@@ -676,6 +725,7 @@ class Session:
             # directories.
             opened = dict.fromkeys(self.operations.opened.values())
             await self.notifier.drop_pages([*opened, *self.operations.known], CACHE_DROP_S)
+            await self.read_replies.wait_written(CACHE_DROP_S)  # Otherwise the abort could wait for their pages.
         if self._abort is not None:
             await self._loop.run_in_executor(None, self._abort)
 

@@ -15,6 +15,9 @@ Requests that wait for another node can fill both, while that node waits for a n
 for a request that the kernel holds back. So while a notification is stalled, the stalled requests no longer count. Nor
 do the first FROZEN_MAX bytes of writes that wait for a thaw (session.py), because reads and the thaw must pass them.
 
+Direct reads whose replies wait for a page (readreplies.py) can also fill the kernel's queue, and so keep the WRITE out
+that would free the page. `max_background` then rises above their number.
+
 Invariant FUSE-10: unless a notification is stalled or the filesystem is frozen, the data of the waiting writes exceeds
 its bound by one request at most. That is PAYLOAD_MAX, and one full request for each place of the depth.
 """
@@ -57,6 +60,7 @@ class TransferWindow:
         self._cost = 0
         self._lifted = 0
         self.depth = 0
+        self.floor = 0  # This is set while replies wait for a page.
         self._payload_max = PAYLOAD_MAX
 
     @property
@@ -102,7 +106,7 @@ class TransferWindow:
         if bound > self._payload_max or self.payload <= WINDOW:  # The writes of a former depth may still wait.
             self._payload_max = bound
         wanted = len(self.transfers) + (WINDOW - self._cost) // self._limits.max_write
-        wanted = most if self._lifted else min(most, max(BACKGROUND_MIN, wanted, self.depth))
+        wanted = most if self._lifted else min(most, max(BACKGROUND_MIN, wanted, self.depth, self.floor))
         if abs(wanted - self._background) >= STEP:
             self._background = wanted
             self._set_background(wanted)

@@ -17,6 +17,7 @@ from corral.ipc.restart import WaitingMount, WaitKind
 MOUNT_REPORT: Final = "mount"  # in place of a group, in the question to a mount for its MountReport
 MOUNT_SYNC: Final = "sync"  # A mount answers this one when its changes are durable.
 NODE_LEAVES: Final = "node.leaves"  # The arguments of this question are a Departure.
+STALLED_SECONDS: Final = 5  # A mount whose threads make no progress for so long is not answering.
 BARRED_MAX: Final = 16  # A mount reports so many of its barred processes, and of its dead loop devices.
 
 
@@ -193,6 +194,7 @@ class MountCondition(msgspec.Struct, frozen=True, kw_only=True):
     overwritten: bool = False  # Another program has replaced the label of its device.
     threads_off: str = ""  # This says why the direct threads could not start.
     trim: TrimState | None = None  # This is None if it is not known.
+    stalled_seconds: float = 0  # For so long, threads that answer its requests have made no progress.
 
     @property
     def shown_state(self) -> str:
@@ -241,6 +243,7 @@ class MountReport(msgspec.Struct, frozen=True):
     overwritten: bool = False
     threads_off: str = ""
     trim: TrimState | None = None
+    stalled_seconds: float = 0
 
 
 def waiting_condition(guardian: int, waiting: WaitingMount) -> MountCondition:

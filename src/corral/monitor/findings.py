@@ -424,6 +424,8 @@ class MountFault(HealthFinding, frozen=True):
             return f"{mount.mountpoint} is {known} of {site.node(node)} and is not mounted{why}"
         named = f"the mount {mount.mountpoint} on {site.node(node)}"
         named += f" (datastore {self.datastore})" * bool(self.datastore)
+        if mount.state is MountState.NOT_ANSWERING and mount.stalled_seconds:
+            return f"{named} does not answer: its threads have waited in the kernel for {mount.stalled_seconds:.0f} s"
         if mount.state is MountState.NOT_ANSWERING:
             return f"{named} does not answer: process {mount.pid} is stopped, stalled or overloaded"
         since = _clause(" since", _at(mount.since).removeprefix(" at"))
@@ -437,6 +439,8 @@ class MountFault(HealthFinding, frozen=True):
 
     def next_step(self, site: Site, node: NodeId) -> NextStep:
         mount = self.mount
+        if mount.state is MountState.NOT_ANSWERING and mount.stalled_seconds:
+            return site.step(node, "this shows for what they wait", f"grep . /proc/{mount.pid}/task/*/stack")
         if mount.state is MountState.NOT_ANSWERING:
             text = "corrald kills it unless it continues soon; if it is stopped, continue it"
             return site.step(node, text, f"kill -CONT {mount.pid}")

@@ -238,6 +238,7 @@ class Guardian:
                 self._mount, self._orders.fuse, self._ledger.fd, -1, abandoned=self._abandoned, losses=losses
             )
             if await self._attempt(orders, go):
+                await standin.read_replies.wait_written()  # No other process knows these requests.
                 return
             standin.resume()
 

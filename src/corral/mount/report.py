@@ -155,11 +155,10 @@ class MountReporter:
         self._stale_at = self._world.now() + FRESH_NS
 
     def _report(self) -> MountReport:
-        usage, waited = (
-            self._usage,
-            max((each.waited_ns for each in self._session.requests.listed()), default=0) / SECOND,
-        )
+        reply_ns, stalled_ns = self._session.stalls()
+        waited = max([reply_ns, *(each.waited_ns for each in self._session.requests.listed())]) / SECOND
+        usage, stalled = self._usage, stalled_ns // SECOND
         if usage is None:
-            return MountReport(None, None, waited, len(self._damaged))
+            return MountReport(None, None, waited, len(self._damaged), stalled_seconds=stalled)
         size, free = usage.blocks * usage.block_size, usage.blocks_available * usage.block_size
-        return MountReport(size, free, waited, len(self._damaged), self._spare_bytes)
+        return MountReport(size, free, waited, len(self._damaged), self._spare_bytes, stalled_seconds=stalled)

@@ -18,6 +18,7 @@ from corral.fuse import protocol as p
 from corral.fuse.direct.pump import compiled_threads
 from tests.integration.puppets import Staying
 from tests.support.forms import sized
+from tests.support.real import mappedreads
 from tests.support.real.directio import MIB, PAGE, Guest, opened, read_direct, write_direct
 from tests.support.real.slowlun import slow_lun
 from tests.support.real.stories import until
@@ -116,7 +117,7 @@ def test_a_guest_and_other_programs_lose_nothing_in_restarts(cluster, image):
     guest.check((cluster.mount(2) / image.name).read_bytes(), guest.acknowledged)
 
 
-def test_the_mount_option_turns_the_threads_off(cluster, image):
+def test_the_mount_option_turns_the_threads_off_and_neither_form_waits_for_a_page(cluster, image):
     for options, has_threads in (("nodirectthreads", False), ("", True)):
         cluster.remount(1, options)
         assert not count_threads(cluster)
@@ -125,6 +126,7 @@ def test_the_mount_option_turns_the_threads_off(cluster, image):
             direct, threaded = served(cluster)
             assert bool(count_threads(cluster)) == has_threads
         assert threaded > direct / 2 if has_threads else threaded == 0 < direct
+        mappedreads.run(cluster.mount(1), 1)  # FUSE-41. This kernel must not get a deeper queue.
 
 
 def test_the_guardian_answers_the_requests_that_the_threads_had(cluster, image):

@@ -318,6 +318,32 @@ def test_a_smaller_size_is_learned_while_a_read_waits_for_its_reply(mountpoint: 
 
 
 @needs_statx
+def test_without_a_handle_the_size_is_learned_after_the_reply_to_a_read(
+    mountpoint: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The lookup waits for the page, but only in a thread of the notifier, and the read waits for a bounded time."""
+    refuse_handles(monkeypatch)
+
+    async def story(mounted: Mount, filesystem: MemoryFilesystem) -> None:
+        notifier = mounted.session.notifier
+        node, fd = await cut_elsewhere(mounted, filesystem, mountpoint / "file")
+        filesystem.gate("read")
+        reading = asyncio.ensure_future(call(os.pread, fd, 4, 0))
+        await filesystem.arrived["read"].wait()
+        learning = asyncio.ensure_future(notifier.learn_size(node.ino, 1, b"/file"))
+        while size_in_cache(fd) != 1:  # noqa: ASYNC110 - the kernel sends no notice of it
+            await asyncio.sleep(0.001)
+        await call(os.statvfs, mountpoint)
+        assert not learning.done(), "the page is still locked"
+        filesystem.open_gate("read")
+        assert await reading == b"l"
+        await learning
+        await call(os.close, fd)
+
+    serve(mountpoint, story)
+
+
+@needs_statx
 @pytest.mark.parametrize("by", ["handle", "path"])
 def test_a_file_that_cannot_be_reached_is_an_error(mountpoint: Path, by: str, monkeypatch: pytest.MonkeyPatch) -> None:
     if by == "path":

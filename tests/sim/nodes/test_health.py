@@ -490,6 +490,19 @@ def test_a_mount_comes_back_by_corrald_only_when_its_guardian_has_ended():
     play(body)
 
 
+def test_a_mount_whose_threads_make_no_progress_is_not_answering():
+    async def body(cluster):
+        async def report(*_):
+            return {"stalled_seconds": seconds}
+
+        await cluster.mount()
+        cluster.participant.answers[MOUNT_REPORT] = report
+        for seconds, state in ((4, MountState.MOUNTED), (5, MountState.NOT_ANSWERING), (0, MountState.MOUNTED)):
+            assert await cluster.states() == [state], seconds
+
+    play(body)
+
+
 def test_a_mount_whose_first_report_is_late_is_still_starting():
     """An empty report would deny that it is a successor, and `corral node restart` would report a lost mount."""
 

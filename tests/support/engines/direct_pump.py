@@ -37,7 +37,7 @@ class SimulatedPump:
     """Stands for the kernel, the pump, the disk and the session of one filesystem's direct loop."""
 
     is_device = can_flush = True
-    has_left, queue_fd = False, -1
+    has_left, has_mapped_pages, queue_fd = False, False, -1
 
     def __init__(self, world, filesystem, *, threads=False):
         self.threads = TwinThreads(world.now) if threads else None

@@ -130,6 +130,9 @@ class TwinThreads:
         self._clearance = 0 if self._has_failure else clearance
         self._writes_until, self._can_flush, self._sector = writes_until, can_flush, sector
 
+    def stalls(self):
+        return 0, 0
+
     def errors_handled(self):
         pass
 

@@ -363,10 +363,23 @@ class BarredCalls(Barred):
         return thread in self._ledger.barred.at
 
 
+def write_at_once(replies: Any, device: Device) -> None:
+    """The simulator has no threads, and no reply waits in its kernel."""
+
+    def send(unique: int, reply: bytes) -> None:
+        with suppress(OSError):
+            device.send(reply)
+        replies._done.append(unique)
+        replies._take_done()
+
+    replies.send = send
+
+
 class SimSession(Session):
     def __init__(self, kernel: LastingKernel, process: Process, *arguments: Any, ledger: Ledger, **named: Any) -> None:
         super().__init__(process.loop, *arguments, -1, LIMITS, polling=Ignoring(), ledger=ledger, **named)
         self.device = Device(kernel, process, ledger.stamps)
+        write_at_once(self.read_replies, self.device)
 
 
 class SimStandIn(StandIn):
@@ -374,6 +387,7 @@ class SimStandIn(StandIn):
         super().__init__(-1, 0, ledger, kills=False)
         self.barred = BarredCalls(ledger, kernel)
         self._device = Device(kernel, kernel.process)
+        write_at_once(self.read_replies, self._device)
         self._kernel = kernel
 
     async def _find_victims(self, losses: Losses) -> Victims:

@@ -6,7 +6,7 @@ import select
 import socket
 import struct
 from array import array
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 
 import pytest
 
@@ -91,6 +91,17 @@ class Rig:
         self.threads.give_back(index)
         assert self.rows[-2] == unique, "FUSE-13"
         return unique
+
+
+@contextmanager
+def locked_page():
+    """Yields the first of the numbers of requests whose replies wait until the end of this block (locked_page.c)."""
+    unlocked = os.eventfd(0)
+    try:
+        yield 0xB10C << 48 | unlocked << 32
+    finally:
+        os.eventfd_write(unlocked, 1)
+        os.close(unlocked)
 
 
 def content(offset, size):

@@ -26,5 +26,6 @@ def module_in_c(name, directory):
     if SANITIZER in os.environ:
         options += [f"-fsanitize={os.environ[SANITIZER]}", "-fno-sanitize-recover=all", "-g"]
     library = directory / f"{name}.so"
-    subprocess.run(["cc", *options, SOURCES / f"{name}.c", "-o", library], check=True)
+    locked_page = ["-Wl,--wrap=write", Path(__file__).with_name("locked_page.c")]
+    subprocess.run(["cc", *options, *locked_page, SOURCES / f"{name}.c", "-o", library], check=True)
     return importlib.util.module_from_spec(importlib.util.spec_from_file_location(name, library))

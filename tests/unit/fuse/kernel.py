@@ -93,3 +93,13 @@ class Kernel:
         """Checks that there is no reply: the next one belongs to a later request."""
         error, _ = await self.ask(p.STATFS)
         return error == 0
+
+
+def write_body(handle: int, offset: int, data: bytes, flags: int = 0) -> bytes:
+    return struct.pack("=QQIIQII", handle, offset, len(data), flags, 0, 0, 0) + data
+
+
+async def create(kernel: Kernel, name: bytes) -> tuple[int, int]:
+    error, payload = await kernel.ask(p.CREATE, struct.pack("=IIII", 2, 0o644, 0, 0) + name + b"\0")
+    assert error == 0
+    return struct.unpack_from("=Q", payload)[0], struct.unpack_from("=Q", payload, 128)[0]

@@ -4,11 +4,13 @@ import asyncio
 import ctypes
 import errno
 import os
+import re
 import select
 import socket
 import struct
 import time
 from contextlib import asynccontextmanager
+from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
@@ -26,6 +28,7 @@ from corral.gfs.disk.device import Device
 from corral.gfs.disk.extent import ExtentTree
 from corral.gfs.locking.glock import INODE, Glock
 from corral.participant.filesystem.watcheddisk import CACHE_LOST, WatchedDisk
+from corral.real.disk.aio import address_of
 from corral.real.disk.device import BLOCK, RealDisk, open_disk
 from corral.real.polling import Polling
 from corral.real.workers import Workers
@@ -50,7 +53,7 @@ class LoopWorld:
 class Rig:
     """Stands for the kernel, the session and the disk's watch. The file's blocks begin at block FIRST of the image."""
 
-    has_left = False
+    has_left = has_mapped_pages = False
 
     def __init__(self, disk, calls, threads=None):
         self.kernel, ours = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -534,6 +537,34 @@ def test_shrinking_a_slot_leaves_its_first_bytes_and_its_neighbours_alone(tmp_pa
             found = bytes(memory)
             assert (found.find(0), found.rfind(0), found.count(0)) == (room + kept, 2 * room - 1, room - kept)
 
+    asyncio.run(body())
+
+
+@pytest.mark.parametrize("has_room", [True, False])
+def test_the_loop_writes_no_reply_that_could_wait_for_a_mapped_page(tmp_path, calls, has_room):
+    async def body():
+        async with rigged(tmp_path / "image", calls) as rig:
+            rig.has_mapped_pages, offered = True, []
+            rig.reply_in_thread = lambda unique, data: offered.append((unique, bytes(data))) or has_room
+            for unique, data in ((1, b"x" * BLOCK), (2, b"")):
+                request = rig.send(unique, 0, BLOCK, data)
+                rig.receive()
+                await rig.drained()
+            assert (list(rig.replies()), offered) == ([1], [(2, b"x" * BLOCK)]), "FUSE-41"
+            assert rig.served == [request] * (not has_room)
+
+    asyncio.run(body())
+
+
+@pytest.mark.interpreted
+def test_a_child_gets_none_of_the_slots(tmp_path, calls):
+    async def body():
+        async with rigged(tmp_path / "image", calls) as rig:
+            start = address_of(memoryview(rig.pump._mapping))
+            areas = re.findall(r"^(\w+)-(\w+) .*?^VmFlags:(.*?)$", maps(), re.MULTILINE | re.DOTALL)
+            assert [" dc" in flags for low, end, flags in areas if int(low, 16) <= start < int(end, 16)] == [True]
+
+    maps = Path("/proc/self/smaps").read_text
     asyncio.run(body())
 
 

@@ -24,7 +24,7 @@ from corral.fuse.operations import FuseOperations
 from corral.fuse.session import FORGETS_A_TURN, Session, Withdrawn
 from tests.support.models.memfs import F_WRLCK, MemoryFilesystem
 from tests.support.plants.beside import caught_by
-from tests.unit.fuse.kernel import EVERY_FLAG, OUT, Kernel, init_body, request
+from tests.unit.fuse.kernel import EVERY_FLAG, OUT, Kernel, create, init_body, request, write_body
 
 GETATTR = struct.pack("=IIQ", 0, 0, 0)
 NEVER = p.WRITEBACK_CACHE | p.AUTO_INVAL_DATA | p.ATOMIC_O_TRUNC
@@ -226,16 +226,6 @@ async def test_an_older_kernel_may_not_cache_the_reply_to_a_change_of_attributes
 
 
 # --- waiting -------------------------------------------------------------------------------------------------------
-
-
-def write_body(handle: int, offset: int, data: bytes, flags: int = 0) -> bytes:
-    return struct.pack("=QQIIQII", handle, offset, len(data), flags, 0, 0, 0) + data
-
-
-async def create(kernel: Kernel, name: bytes) -> tuple[int, int]:
-    error, payload = await kernel.ask(p.CREATE, struct.pack("=IIII", 2, 0o644, 0, 0) + name + b"\0")
-    assert error == 0
-    return struct.unpack_from("=Q", payload)[0], struct.unpack_from("=Q", payload, 128)[0]
 
 
 @stepped

@@ -21,7 +21,8 @@ from corral.fuse import protocol as p
 from corral.gfs.disk.format import BLOCK, SHARED, UNWRITTEN
 from corral.ipc.page import marked
 from tests.support.engines.direct_threads import SEGMENT, Transfer, TwinThreads
-from tests.support.real.threads_rig import BLOCKS, DATA, FILE, HANDLE, MARK, Rig, content
+from tests.support.real.stories import until
+from tests.support.real.threads_rig import BLOCKS, DATA, FILE, HANDLE, MARK, Rig, content, locked_page
 from tests.unit.fuse.in_c import SANITIZER
 
 
@@ -183,6 +184,39 @@ def test_each_request_ends_once_beside_revocations_and_stops(rigged):
         sender.join()
     assert (sorted(answered + left), recalled) == (list(range(1, count + 1)), set())
     assert len(answered) > count // 4
+
+
+@pytest.mark.interpreted
+@pytest.mark.parametrize("depth", [1, 30])
+def test_replies_that_wait_for_a_page_hold_up_nothing_else(rigged, depth):
+    """FUSE-41. Each read waits in a thread of its own, or is left to Python."""
+    with rigged() as rig:
+        rig.publish_all()
+        with locked_page() as first:
+            for unique in range(first, first + depth):
+                rig.send(unique, p.READ)
+            until(lambda: rig.threads.stalls()[0], "a reply to wait")
+            rig.send(1, p.GETATTR)
+            assert rig.take() == 1
+            left = []
+
+            def is_idle():
+                left.extend(rig.give_back(index) for index, _ in rig.threads.take_results()[1])
+                return rig.threads.oldest() == (0, 0)
+
+            until(is_idle, "the file to have no transfer under way")
+            assert depth - 3 <= len(left) < depth
+            rig.send(2, p.WRITE)
+            if rig.wait(rig.kernel, rig.news) == [rig.kernel]:
+                assert rig.reply()[0] == 2
+            else:
+                assert [rig.give_back(index) for index, _ in rig.threads.take_results()[1]] == [2]
+            rig.threads.stop()
+            rig.threads.close()
+            assert rig.threads.stalls()[0]
+        answered = [rig.reply()[0] for _ in range(depth - len(left))]
+        assert sorted(answered + left) == list(range(first, first + depth))
+        until(lambda: rig.threads.stalls() == (0, 0), "the threads to end")
 
 
 def switches():

@@ -218,6 +218,12 @@ FAULTS = [
     ("MOUNT_WITHDRAWN", mounted(DEAD, state=MountState.WITHDRAWN), 2, "corral gfs mount /dev/sdb /srv/data"),
     ("DISK_SILENT", on_2(disks=[MountDisk("data", 70, "/dev/sdb", waited_ns=6 * SECOND)]), 2, "dmesg | tail -n 40"),
     ("MOUNT_NOT_ANSWERING", mounted(state=MountState.NOT_ANSWERING), 2, "kill -CONT 70"),
+    (
+        "MOUNT_NOT_ANSWERING",
+        mounted(state=MountState.NOT_ANSWERING, stalled_seconds=9),
+        2,
+        "grep . /proc/70/task/*/stack",
+    ),
     ("MOUNT_MISSING", mounted(state=MountState.MISSING, in_fstab=True), 2, "mount /srv/data"),
     ("MOUNT_MISSING", mounted(state=MountState.MISSING, in_fstab=True, mountpoint="/a\nb"), 2, r"mount $'/a\012b'"),
     ("MOUNT_MISSING", mounted(NO_LUN), 2, "mount /srv/data"),

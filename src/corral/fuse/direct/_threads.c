@@ -390,6 +390,20 @@ static PyObject *oldest(Threads *self, PyObject *Py_UNUSED(nothing))
     return Py_BuildValue("LL", sent[0], sent[1]);
 }
 
+static PyObject *stalls(Threads *self, PyObject *Py_UNUSED(nothing))
+{
+    struct server *server = &self->server;
+    long long reply = 0;
+
+    lock(server);
+    for (struct worker *worker = server->workers; worker < server->workers + server->started; worker++)
+        if (worker->replies_since && (!reply || worker->replies_since < reply))
+            reply = worker->replies_since;
+    long long turn = server->may_read && !server->sleeping ? MAX(server->turned_at, server->called_at) : 0;
+    unlock(server);
+    return Py_BuildValue("LL", reply, turn);
+}
+
 static PyObject *progress(Threads *self, PyObject *Py_UNUSED(nothing))
 {
     struct server *server = &self->server;
@@ -425,21 +439,25 @@ static PyObject *start(Threads *self, PyObject *Py_UNUSED(nothing))
     return error ? PyErr_SetFromErrno(PyExc_OSError) : Py_NewRef(Py_None);
 }
 
-static void stop_server(struct server *server, int is_final)
+enum ending { STOPS, CLOSES, FREES };
+
+/* Only FREES waits for the reply to a read, because the caller may have to serve a request first (FUSE-41). */
+static void stop_server(struct server *server, enum ending ending)
 {
     Py_BEGIN_ALLOW_THREADS
     lock(server);
     server->may_read = server->clearance = 0;
     epoll_ctl(server->epoll, EPOLL_CTL_DEL, server->fuse, NULL);
-    while (server->is_receiving || server->replying) {
+    while (server->is_receiving || server->confirming) {
         unlock(server);
         nanosleep(&(struct timespec){0, POLL_NS}, NULL);
         lock(server);
     }
     server->error = 0; /* Python gets it again when it reads the connection itself. */
-    if (is_final || (!server->on_disk && TAILQ_EMPTY(&server->ended)))
-        end_threads(server);
-    if (is_final && server->ring) {
+    int is_idle = !server->on_disk && !server->replying && TAILQ_EMPTY(&server->ended) && TAILQ_EMPTY(&server->read);
+    if (ending != STOPS || is_idle)
+        end_threads(server, ending == FREES);
+    if (ending != STOPS && server->ring) {
         syscall(SYS_io_destroy, server->ring); /* This waits for the transfers under way. */
         close(server->epoll);
         close(server->wake);
@@ -452,13 +470,13 @@ static void stop_server(struct server *server, int is_final)
 
 static PyObject *stop(Threads *self, PyObject *Py_UNUSED(nothing))
 {
-    stop_server(&self->server, 0);
+    stop_server(&self->server, STOPS);
     Py_RETURN_NONE;
 }
 
 static PyObject *close_threads(Threads *self, PyObject *Py_UNUSED(nothing))
 {
-    stop_server(&self->server, 1);
+    stop_server(&self->server, CLOSES);
     Py_RETURN_NONE;
 }
 
@@ -466,7 +484,7 @@ static void free_threads(Threads *self)
 {
     struct server *server = &self->server;
 
-    stop_server(server, 1);
+    stop_server(server, FREES);
     for (int chain = 0; chain < CHAINS; chain++)
         while (!LIST_EMPTY(&server->chains[chain]))
             free_map(unlink_file(server, LIST_FIRST(&server->chains[chain])));
@@ -490,6 +508,7 @@ static void prepare_server(struct server *server)
     TAILQ_INIT(&server->queued);
     TAILQ_INIT(&server->ready);
     TAILQ_INIT(&server->ended);
+    TAILQ_INIT(&server->read);
     TAILQ_INIT(&server->results);
     TAILQ_INIT(&server->turns);
     TAILQ_INIT(&server->used_files);
@@ -584,6 +603,7 @@ static PyMethodDef methods[] = {
     METHOD("take_peaks", take_peaks, METH_NOARGS),
     METHOD("count_writes", count_writes, METH_VARARGS),
     METHOD("oldest", oldest, METH_NOARGS),
+    METHOD("stalls", stalls, METH_NOARGS),
     METHOD("progress", progress, METH_NOARGS),
     METHOD("start", start, METH_NOARGS),
     METHOD("stop", stop, METH_NOARGS),

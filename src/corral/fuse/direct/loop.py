@@ -156,6 +156,13 @@ class DirectLoop:
         ages = [(now - slot.sent, slot.opcode != p.READ) for slot in slots if slot.sent]
         return ages + [(now - sent, writes) for sent, writes in [(read, False), (write, True)] if sent]
 
+    def stalls(self) -> tuple[Nanoseconds, Nanoseconds]:
+        """Returns the ages of the two results of `Threads.stalls`, or 0 for each that is absent."""
+        table = self.threads.table
+        reply, turn = (0, 0) if table is None else table.threads.stalls()
+        now = self._now()
+        return reply and max(1, now - reply), turn and max(1, now - turn)
+
     def _open(self) -> bool:
         calls = self._pump.open(self.completed)
         if isinstance(calls, str):
@@ -433,6 +440,9 @@ class DirectLoop:
         assert grant is not None
         if (slot.opcode == p.FSYNC or slot.is_durable) and not self._may_flush():
             return False  # Another request may have taken the error of this one.
+        is_deferred = slot.opcode == p.READ and self._session.has_mapped_pages
+        if is_deferred and not self._session.reply_in_thread(*self._pump.outcome(slot.index, size)):
+            return False
         if slot.opcode == p.READ:
             self.reads += 1
             self.read_bytes += size
@@ -454,7 +464,8 @@ class DirectLoop:
             else:
                 table.threads.count_writes(0, slot.covers)
         self._count_use(slot, now)
-        self._calls.reply(slot.index, 0)  # The session learns of the end of the connection when it reads.
+        if not is_deferred:
+            self._calls.reply(slot.index, 0)  # The session learns of the end of the connection when it reads.
         self._free(slot)
         return True
 

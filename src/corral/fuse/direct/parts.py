@@ -68,6 +68,9 @@ class Pump(Protocol):
     def data(self, index: int) -> memoryview:
         """Returns the first SMALL bytes of a slot's data."""
 
+    def outcome(self, index: int, size: int) -> tuple[int, memoryview]:
+        """Returns the number of the read in a slot, and its data."""
+
     def shrink(self, index: int) -> None:
         """Frees the memory of a slot beyond SMALL bytes of data."""
 
@@ -121,6 +124,13 @@ class Replier(Protocol):
     def has_left(self) -> bool: ...
 
     def may_reply(self) -> bool: ...
+
+    @property
+    def has_mapped_pages(self) -> bool:
+        """Returns whether the reply to a direct read could wait for this mount (FUSE-41)."""
+
+    def reply_in_thread(self, unique: int, data: memoryview) -> bool:
+        """Copies the data of such a reply, and lets a thread write it. Returns False if there is no room for it."""
 
     def read_from(self, threads: Threads | None, queue_fd: int) -> None:
         """Waits for requests at the queue of these threads from now on, or with None at the connection."""

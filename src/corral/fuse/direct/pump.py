@@ -117,6 +117,7 @@ class RealPump:
         self._mapping = mapping = mmap.mmap(-1, HUGE_PAGE + count * self._room, flags=mmap.MAP_PRIVATE | _NO_RESERVE)
         self._start = -address_of(memoryview(mapping)) % HUGE_PAGE
         self._memory = memoryview(mapping)[self._start : self._start + count * self._room]
+        mapping.madvise(mmap.MADV_DONTFORK)  # After a fork, a read under way could fill the child's copy of a page.
         with suppress(OSError):  # A kernel without huge pages refuses the advice.
             mapping.madvise(mmap.MADV_NOHUGEPAGE)
             # In a huge page, a long transfer is one segment for the device, and its pages are pinned at once.
@@ -183,6 +184,10 @@ class RealPump:
     def data(self, index: int) -> memoryview:
         start = index * self._room + PAGE
         return self._memory[start : start + SMALL]
+
+    def outcome(self, index: int, size: int) -> tuple[int, memoryview]:
+        start = index * self._room + PAGE
+        return p.HEADER.unpack_from(self._memory, start - p.HEADER_BUFFER)[2], self._memory[start : start + size]
 
     def shrink(self, index: int) -> None:
         kept = PAGE + SMALL

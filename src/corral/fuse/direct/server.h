@@ -5,10 +5,13 @@
  * call or a wait. A request has one slot from its arrival to its reply, and moves through these lists:
  *
  *   free -> queued -> Python
- *   free -> [waiting] -> ready -> the disk -> ended -> its reply
- *                                                   -> results -> Python
+ *   free -> [waiting] -> ready -> the disk -> ended or read -> its reply
+ *                                                           -> results -> Python
  *
- * A failed transfer passes `ended` by, because Python must get its error before it answers or permits a flush.
+ * A failed transfer goes to `results` at once, because Python must get its error before it answers or permits a flush.
+ *
+ * Two calls can wait for long: a submission for the disk's queue, and the reply to a read for a page whose lock only a
+ * later request of this mount frees (FUSE-41). One thread always stays out of both.
  */
 #include <pthread.h>
 #include <sched.h>
@@ -33,7 +36,8 @@
 #define LARGE_MAX 64            /* So many slots keep all their memory. */
 #define HANDLES_MAX 64          /* The loop serves further open files of one image. */
 #define CHAINS 1021
-#define BUCKETS 104             /* This is the same as in base/latency.py. */
+#define BUCKETS 104             /* These two are the same as in base/latency.py. */
+#define UNIT_BITS 10
 #define LEASE_MARK 0xfffff      /* This is the same as MARK in ipc/page.py. */
 #define RELEASING ((uint64_t)1 << 62) /* This is the same as in ledger.py. */
 #define NUMBER_MASK (((uint64_t)1 << 48) - 1) /* This is the same as INO_MASK in api/gfs.py. */
@@ -98,8 +102,9 @@ struct worker {
     struct server *server;
     pthread_t thread;
     int64_t active_at, polls_until, rests_until;
+    int64_t replies_since; /* This is 0 unless it writes the reply to a read. */
     int64_t waited[2]; /* These are the last waits for a request, and for the disk. */
-    int awaits_disk;
+    int awaits_disk, is_joined;
 };
 
 struct server {
@@ -112,7 +117,7 @@ struct server {
 
     struct slot *slots;
     size_t count, room, large_count, used, payload, queued_bytes, used_peak, payload_peak, on_disk, bytes, flushing;
-    struct slots large, small, queued, ready, ended, results;
+    struct slots large, small, queued, ready, ended, read, results;
     void *stamp;
     struct rows *rows; /* The ledger has these for each slot, and for the request that Python has given back last. */
 
@@ -129,9 +134,10 @@ struct server {
     struct latencies latencies;
 
     struct worker workers[THREADS_MAX];
-    int started, working, parallel, sleeping, submitting, replying;
+    int started, working, parallel, sleeping, submitting;
+    int replying, confirming; /* So many threads answer a read, and a write or a flush. */
     int may_poll, may_read, is_receiving, reads_again, is_full, is_watched, is_ending, error;
-    int64_t idle_at, turned_at, changed_at;
+    int64_t idle_at, turned_at, changed_at, called_at; /* At the last one, a call has begun that can wait. */
 };
 
 static int64_t now_ns(void)
@@ -176,7 +182,7 @@ static void clear_bell(struct bell *bell)
 
 static void add_latency(struct latencies *latencies, uint64_t duration)
 {
-    uint64_t units = duration >> 10, bucket = 0;
+    uint64_t units = duration >> UNIT_BITS, bucket = 0;
 
     for (; units >= 8; units >>= 1)
         bucket += 4;
@@ -515,10 +521,38 @@ static void leave_to_python(struct server *server, struct slot *slot)
     set_bell(&server->news);
 }
 
-/* A submission sleeps while the disk's queue is full or frozen. So one thread always stays out of it. */
-static int can_submit(const struct server *server)
+static int count_in_calls(const struct server *server)
 {
-    return !TAILQ_EMPTY(&server->ready) && server->submitting < server->started - 1;
+    return server->submitting + server->replying;
+}
+
+static int can_begin(const struct server *server, const struct slots *list)
+{
+    return !TAILQ_EMPTY(list) && count_in_calls(server) < server->started - 1;
+}
+
+/* Returns whether this is the only thread that does not hang in a call. It then leaves such calls to Python. */
+static int is_last(const struct server *server, int64_t now)
+{
+    return count_in_calls(server) >= server->started - 1 && now - server->called_at >= LOOK_NS;
+}
+
+/* Gives up the mutex for a call that can wait, during which the spare thread must watch. */
+static void unlock_watched(struct server *server, int64_t now)
+{
+    int wakes_spare = !server->is_watched;
+
+    server->is_watched = 1;
+    server->called_at = now;
+    unlock(server);
+    if (wakes_spare)
+        pthread_cond_broadcast(&server->changed);
+}
+
+static void give_up_transfer(struct server *server, struct slot *slot, int error)
+{
+    end_transfer(server, slot, -error);
+    leave_to_python(server, slot);
 }
 
 /* Begins a batch of the ready transfers, and returns their number. */
@@ -526,34 +560,29 @@ static long submit(struct server *server)
 {
     struct iocb *batch[BATCH_MAX];
     long count = 0;
+    int64_t now = now_ns();
 
-    for (int64_t now = now_ns(); count < BATCH_MAX && can_submit(server);) {
+    while (server->replying && is_last(server, now) && !TAILQ_EMPTY(&server->ready))
+        give_up_transfer(server, pop(&server->ready), EAGAIN); /* The locked page may wait for this file to be idle. */
+    while (count < BATCH_MAX && can_begin(server, &server->ready)) {
         struct slot *slot = pop(&server->ready);
-        if (slot->file && may_submit(server, slot, now)) {
+        if (slot->file && may_submit(server, slot, now))
             batch[count++] = &slot->control;
-        } else {
-            end_transfer(server, slot, -EAGAIN);
-            leave_to_python(server, slot);
-        }
+        else
+            give_up_transfer(server, slot, EAGAIN);
     }
     if (!count)
         return 0;
 
-    int wakes_spare = !server->is_watched;
-    server->is_watched = 1;
     server->submitting++;
-    unlock(server);
-    if (wakes_spare)
-        pthread_cond_broadcast(&server->changed);
+    unlock_watched(server, now);
     long taken = syscall(SYS_io_submit, server->ring, count, batch);
     int error = taken < 0 ? errno : EAGAIN;
     lock(server);
     server->submitting--;
 
-    if (taken <= 0) {
-        end_transfer(server, &server->slots[batch[0]->aio_data], -error);
-        leave_to_python(server, &server->slots[batch[0]->aio_data]);
-    }
+    if (taken <= 0)
+        give_up_transfer(server, &server->slots[batch[0]->aio_data], error);
     for (long index = count - 1; index >= MAX(taken, 1); index--)
         TAILQ_INSERT_HEAD(&server->ready, &server->slots[batch[index]->aio_data], in_list);
     return count;
@@ -590,47 +619,83 @@ static void empty_ring(struct server *server)
 
     for (; head != tail; head = (head + 1) % ring->count) {
         struct slot *slot = &server->slots[ring->events[head].data];
+        struct slots *list = slot->opcode == READ ? &server->read : &server->ended;
         end_transfer(server, slot, ring->events[head].res);
         if (slot->result < 0)
             leave_to_python(server, slot);
         else if (slot->size <= SMALL)
-            TAILQ_INSERT_HEAD(&server->ended, slot, in_list);
+            TAILQ_INSERT_HEAD(list, slot, in_list);
         else
-            TAILQ_INSERT_TAIL(&server->ended, slot, in_list);
+            TAILQ_INSERT_TAIL(list, slot, in_list);
     }
     __atomic_store_n(&ring->head, head, __ATOMIC_RELEASE);
 }
 
-/* Answers the small transfers that have ended, and a batch of the large ones. Returns whether it has answered any. */
-static int collect(struct server *server)
+/* Returns whether the caller must answer a transfer that has ended. Otherwise Python gets it. */
+static int accept_result(struct server *server, struct slot *slot, int64_t now)
+{
+    if (!slot->file || slot->result != slot->size || !may_reply(server, slot, now)) {
+        leave_to_python(server, slot);
+        return 0;
+    }
+    count_success(server, slot, now);
+    leave_file(slot);
+    return 1;
+}
+
+/* Answers the small reads that have ended, and a batch of the large ones. Returns whether it has answered any. It takes
+ * one at a time, because each further one would keep its place in the kernel's queue while a reply waits. */
+static int answer_reads(struct server *server, struct worker *worker)
+{
+    int has_answered = 0;
+    int64_t now = now_ns();
+
+    while (is_last(server, now) && !TAILQ_EMPTY(&server->read))
+        leave_to_python(server, pop(&server->read));
+    for (size_t bytes = 0; bytes < BATCH_BYTES && !server->is_ending && can_begin(server, &server->read);) {
+        struct slot *slot = pop(&server->read);
+        bytes += large_bytes(slot);
+        if (!accept_result(server, slot, now))
+            continue;
+        admit_waiting(server, now);
+        server->replying++;
+        worker->replies_since = now;
+        unlock_watched(server, now);
+        write_reply(server->fuse, request_in(slot)->unique, READ, 0, slot->data, slot->size);
+        now = now_ns();
+        lock(server);
+        free_slot(server, slot);
+        worker->replies_since = 0;
+        server->replying--;
+        has_answered = 1;
+    }
+    return has_answered;
+}
+
+/* Does the same for the writes and flushes. */
+static int confirm(struct server *server)
 {
     struct slots succeeded = TAILQ_HEAD_INITIALIZER(succeeded);
     struct slot *slot;
-
-    empty_ring(server); /* An error also voids an earlier flush of this batch. */
     int64_t now = now_ns();
+
     for (size_t bytes = 0; bytes < BATCH_BYTES && (slot = pop(&server->ended));) {
         bytes += large_bytes(slot);
-        if (slot->file && slot->result == slot->size && may_reply(server, slot, now)) {
-            count_success(server, slot, now);
-            leave_file(slot);
+        if (accept_result(server, slot, now))
             TAILQ_INSERT_TAIL(&succeeded, slot, in_list);
-        } else {
-            leave_to_python(server, slot);
-        }
     }
     admit_waiting(server, now);
     if (TAILQ_EMPTY(&succeeded))
         return 0;
 
-    server->replying++;
+    server->confirming++;
     unlock(server);
     TAILQ_FOREACH(slot, &succeeded, in_list)
         write_reply(server->fuse, request_in(slot)->unique, slot->opcode, 0, slot->data, slot->size);
     lock(server);
     while ((slot = pop(&succeeded)))
         free_slot(server, slot);
-    server->replying--;
+    server->confirming--;
     return 1;
 }
 
@@ -641,7 +706,7 @@ static void wait_for_work(struct server *server, struct worker *worker, int64_t 
 {
     struct epoll_event events[2];
     int polls = server->may_poll && !server->flushing && now < worker->polls_until && now >= worker->rests_until;
-    /* An event wakes only one thread, which may then hang in a submission. So several threads also look by themselves. */
+    /* An event wakes only one thread, which may then hang in a call. So several threads also look by themselves. */
     int timeout_ms = server->working > 1 ? LOOK_NS / MILLISECOND : -1;
 
     server->sleeping++;
@@ -663,7 +728,9 @@ static void work(struct server *server, struct worker *worker)
     int has_more = receive(server);
     int is_active = submit(server) > 0;
 
-    is_active |= collect(server);
+    empty_ring(server); /* An error also voids an earlier flush of this batch. */
+    is_active |= confirm(server);
+    is_active |= answer_reads(server, worker);
     int64_t now = server->turned_at = now_ns();
     if (is_active) { /* It polls only if the last such wait was short, and if the disk could otherwise become idle. */
         worker->waited[worker->awaits_disk] = now - worker->active_at;
@@ -674,11 +741,12 @@ static void work(struct server *server, struct worker *worker)
         worker->active_at = now;
     }
     int index = worker - server->workers;
-    if (index == server->working - 1 && server->submitting < index && now - server->changed_at > HELP_NS) {
+    has_more |= can_begin(server, &server->ready) || can_begin(server, &server->read) || !TAILQ_EMPTY(&server->ended);
+    if (index == server->working - 1 && count_in_calls(server) < index && now - server->changed_at > HELP_NS) {
         server->working--;
         server->changed_at = now;
         eventfd_write(server->wake, 1);
-    } else if (!has_more && !can_submit(server) && TAILQ_EMPTY(&server->ended) && !server->is_ending) {
+    } else if (!has_more && !server->is_ending) {
         wait_for_work(server, worker, now);
     }
 }
@@ -695,7 +763,7 @@ static void stand_by(struct server *server, struct worker *worker)
         return;
     }
     int is_still = now - server->turned_at >= LOOK_NS, is_busy = !server->sleeping && now - server->idle_at >= LOOK_NS;
-    if ((is_still && server->submitting == server->working) || (is_busy && server->working < server->parallel)) {
+    if ((is_still && count_in_calls(server) == server->working) || (is_busy && server->working < server->parallel)) {
         server->working++;
         server->changed_at = server->idle_at = server->turned_at = now;
         if (server->started == server->working && server->started < THREADS_MAX)
@@ -724,8 +792,8 @@ static void *run_thread(void *argument)
         else
             stand_by(server, worker);
     }
-    unlock(server);
     eventfd_write(server->wake, 1);
+    unlock(server);
     return NULL;
 }
 
@@ -748,20 +816,28 @@ static int start_thread(struct server *server)
     return error;
 }
 
-/* This waits for a thread that hangs in a submission. */
-static void end_threads(struct server *server)
+/* This waits for a thread that hangs in a submission. Without `joins_all`, it leaves out those that answer a read, and
+ * no thread may be started afterwards if there was one. Such a thread then only frees its slot. */
+static void end_threads(struct server *server, int joins_all)
 {
-    int started = server->started;
+    int joined = 0;
 
-    if (!started)
+    if (!server->started)
         return;
     server->is_ending = 1;
     pthread_cond_broadcast(&server->changed);
     eventfd_write(server->wake, 1);
-    unlock(server);
-    while (started--)
-        pthread_join(server->workers[started].thread, NULL);
-    lock(server);
+    for (struct worker *worker = server->workers; worker < server->workers + server->started; worker++) {
+        if (!worker->is_joined && (joins_all || !worker->replies_since)) {
+            unlock(server);
+            pthread_join(worker->thread, NULL);
+            lock(server);
+            worker->is_joined = 1;
+        }
+        joined += worker->is_joined;
+    }
+    if (joined < server->started)
+        return;
     server->started = server->is_ending = server->is_watched = 0;
     server->working = 1;
 }

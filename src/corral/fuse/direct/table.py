@@ -38,7 +38,8 @@ class Threads(Protocol):
         """Lets the threads read all requests of the connection. Raises OSError."""
 
     def stop(self) -> None:
-        """Returns when the threads read and answer nothing more. Their queue stays, and results still arrive."""
+        """Returns when the threads read nothing more, and begin no reply. Their queue stays, and results still arrive.
+        It does not wait for the reply to a read (FUSE-41), and nor does `close`."""
 
     def permit(self, clearance: int, writes_until: Instant, can_flush: bool, sector: int) -> None:
         """Sets the conditions for all files (FUSE-12). A failed transfer keeps the clearance at 0 until its result is
@@ -85,6 +86,10 @@ class Threads(Protocol):
 
     def oldest(self) -> tuple[Instant, Instant]:
         """Returns the beginning of the oldest read under way, and of the oldest write or flush. 0 stands for none."""
+
+    def stalls(self) -> tuple[Instant, Instant]:
+        """Returns the beginning of the oldest reply to a read that is being written, and the last progress of the
+        threads if none of them waits for work. 0 stands for none."""
 
     def take_peaks(self) -> tuple[int, int]:
         """Returns the most requests that the slots have had since the last call, and the most bytes of them."""

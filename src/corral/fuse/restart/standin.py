@@ -19,6 +19,7 @@ from corral.fuse import replies
 from corral.fuse.device import FuseDevice
 from corral.fuse.interrupts import Signalled
 from corral.fuse.negotiation import FuseLimits
+from corral.fuse.readreplies import ReadReplies, is_direct_read
 from corral.fuse.restart.backlog import head_of
 from corral.fuse.restart.barred import Barred
 from corral.fuse.restart.ledger import Ledger
@@ -30,6 +31,8 @@ from corral.real.proc.tree import ticks_now
 
 HELD_MAX: Final = 1 << 16  # While so many requests wait here, further ones wait in the kernel.
 TURN_REQUESTS: Final = 256
+# The ledger has no opcodes, so all reads of the dead process can precede the WRITE for which their replies wait.
+REPLY_THREADS: Final = 4096
 STALLED_S: Final = 0.2  # After this time, the reads fail for which an invalidation may wait.
 
 
@@ -41,6 +44,7 @@ class StandIn:
         self.barred: Final = Barred(ledger, kills=kills)
         self._loop: Final = asyncio.get_running_loop()
         self._device: Final = FuseDevice(fd, FuseLimits().max_write)
+        self.read_replies: Final = ReadReplies(self._loop, self._device, threads=REPLY_THREADS)
         self._connection: Final = connection
         self._ledger: Final = ledger
         self._kills: Final = kills
@@ -87,8 +91,8 @@ class StandIn:
     def fail_unanswered(self) -> None:
         """Answers the requests that the dead process has read. They are never carried out again."""
         for unique in self._ledger.unanswered():
-            if unique not in self._held:
-                self._reply(unique, errno.EIO)
+            if unique not in self._held and unique not in self.read_replies.expected:
+                self._reply(unique, errno.EIO, may_wait=True)
 
     def fail_held(self, chosen: Callable[[int], bool] = lambda _opcode: True) -> None:
         """Answers waiting requests with EIO, because they hold a lock of the kernel for which a notification waits."""
@@ -166,7 +170,7 @@ class StandIn:
         elif opcode == p.INTERRUPT:
             self._interrupt(body[0], device.request(length))
         elif (error := self._result(opcode, thread, body)) is not None:
-            self._reply(unique, error)
+            self._reply(unique, error, may_wait=is_direct_read(device.header))
         else:
             self._held[unique] = device.request(length)
             if opcode == p.GETATTR and node == ROOT:
@@ -207,13 +211,17 @@ class StandIn:
             self.root_stats.watch(unique, head_of(self._held[unique])[6])
 
     def _end(self, unique: int, error: int, payload: bytes = b"") -> None:
-        self._held.pop(unique, None)
+        request = self._held.pop(unique, b"")
         self._held.pop(unique | 1, None)
         self._signalled.remove(unique)
-        self._reply(unique, error, payload)
+        self._reply(unique, error, payload, may_wait=is_direct_read(request))
         if len(self._held) >= HELD_MAX - TURN_REQUESTS:
             self._pace()
 
-    def _reply(self, unique: int, error: int, payload: bytes = b"") -> None:
-        with suppress(OSError):  # It has been answered, or the connection has ended.
-            self._device.send(replies.error(unique, error) if error else replies.reply(unique, payload))
+    def _reply(self, unique: int, error: int, payload: bytes = b"", *, may_wait: bool = False) -> None:
+        reply = replies.error(unique, error) if error else replies.reply(unique, payload)
+        if may_wait:  # FUSE-41
+            self.read_replies.send(unique, reply)
+        else:
+            with suppress(OSError):  # It has been answered, or the connection has ended.
+                self._device.send(reply)

@@ -34,6 +34,7 @@ from corral.base.world import ProcessId, World
 from corral.cman.timing import Timing
 from corral.ipc.condition import (
     MOUNT_REPORT,
+    STALLED_SECONDS,
     MountCondition,
     MountReport,
     MountReturn,
@@ -407,4 +408,5 @@ def _reported(condition: MountCondition, report: MountReport | None) -> MountCon
         return condition
     if report is None:
         return replace(condition, state=MountState.NOT_ANSWERING)
-    return replace(condition, **msgspec.structs.asdict(report))
+    state = MountState.NOT_ANSWERING if report.stalled_seconds >= STALLED_SECONDS else condition.state
+    return replace(condition, state=state, **msgspec.structs.asdict(report))
