@@ -118,11 +118,12 @@ def have_systemd(system: str = "/") -> bool:
 
 
 @contextlib.contextmanager
-def loop_device(image: Path, size: int = 128 << 20) -> Iterator[str]:
+def loop_device(image: Path, size: int = 128 << 20, sector: int = 512) -> Iterator[str]:
     """Makes an image, and returns a block device with it. Skips the test if there is none."""
     with image.open("wb") as file:
         file.truncate(size)
-    made = subprocess.run(["losetup", "--find", "--show", image], capture_output=True, text=True, check=False)
+    command = ["losetup", "--find", "--show", f"--sector-size={sector}", image]
+    made = subprocess.run(command, capture_output=True, text=True, check=False)
     if made.returncode != 0:
         pytest.skip("no loop device to be had")
     try:
