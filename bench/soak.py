@@ -4,9 +4,8 @@
 
 Both cores are saturated: by stress-ng when it is installed, else by Python loops, or by a COMMAND for each core, such
 as a campaign of the simulation that has to run anyway (it finds the number of its core in CORE). Clients take locks
-and allocate in bursts, every mount writes, syncs and reads files. Fails on any view change and on any eviction; tells
-lapses of the lease and the longest time that a corrald or a mount was stalled. Exit status 0 only when nothing was
-lost.
+and allocate in bursts, every mount writes, syncs and reads files. Fails on any view change, any eviction and any
+warning of a bad network; tells lapses of the lease and the longest time that a corrald or a mount was stalled.
 """
 
 import argparse
@@ -24,8 +23,10 @@ from typing import Any, Final
 
 import corral
 from corral.api.cman import FILESYSTEM_PREFIX
+from corral.asking import answer_to
 from corral.base.errors import ClusterError
 from corral.ipc.answers import FIGURES
+from corral.ipc.log import HISTORY, LargePackets, NodeSuspected, PacketLoss
 from corral.localcluster.cluster import LocalCluster, ask
 from corral.localcluster.layout import Layout, make
 
@@ -129,8 +130,13 @@ class Watch:
                 "corrald_longest_stall_ms": now["statistics"]["loop"]["longest_stall_ns"] / 1e6,
                 "corrald_stalls_over_250_ms": now["statistics"]["loop"]["stalls"],
                 "mount_longest_stall_ms": self._longest_mount_stall_ms(node),
+                "network_warnings": self._network_warnings(node),
             }
         return nodes
+
+    def _network_warnings(self, node: int) -> list[str]:
+        entries = answer_to(HISTORY, str(self.cluster.files(node).socket), codes=True)
+        return [each.text for each in entries if isinstance(each.event, NodeSuspected | PacketLoss | LargePackets)]
 
     def _longest_mount_stall_ms(self, node: int) -> float | None:
         """None if no mount of that node has answered."""
@@ -211,6 +217,7 @@ def soak(minutes: float, nodes: int, command: str | None, directory: Path) -> di
             problems.append(f"node {node} saw {seen['view_changes']} view changes though nobody failed")
         if seen["evictions"]:
             problems.append(f"node {node} evicted {seen['evictions']} participants that were only slow")
+        problems += [f"node {node} has warned of a sound network: {text}" for text in seen["network_warnings"]]
     if problems:
         kept = Path(tempfile.mkdtemp(prefix="corral-soak-failed-"))
         shutil.copytree(directory, kept, dirs_exist_ok=True, ignore=shutil.ignore_patterns("disk.img", "*.sock", "mnt"))
