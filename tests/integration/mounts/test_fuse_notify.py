@@ -418,7 +418,7 @@ def alone_on_a_processor(process: int) -> int:
     try:
         os.sched_setscheduler(process, os.SCHED_FIFO, os.sched_param(1))
     except PermissionError:
-        pytest.skip("needs root")
+        pytest.skip("needs root with the right to real-time priority")
     return first
 
 
