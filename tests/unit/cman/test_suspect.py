@@ -263,6 +263,23 @@ def test_plant_members_have_no_opinion(patch):
     patch.setattr(Removals, "objects", lambda *_: False)
 
 
+def test_the_objections_to_a_newcomer_do_not_end():
+    bench = Cables(3)
+    bench.start(2, 3)
+    bench.link_all()
+    bench.sleep(2 * DETECT)
+    bench.deaf.add(1)
+    bench.start(1)
+    bench.link_all()
+    one, two, three = (NodeIncarnation(node, 10) for node in bench.nodes)
+    bench.receive(2, 1, Prepare(7, (one, two)))
+    bench.sleep(2 * RECOVER)
+    bench.receive(2, 1, Prepare(18, (one, two, three)))
+    bench.receive(2, 1, Prepare(19, (one, two)))
+    bench.sleep(DETECT)
+    assert bench[2].state.promised == ViewId(18, 1)
+
+
 def test_a_proposal_that_overtakes_its_reason_is_not_refused():
     bench = Cables().whole()
     bench.receive(3, 2, WITHOUT_1)
@@ -300,6 +317,19 @@ def test_no_rule_keeps_a_hanging_member_for_ever(cause, hangs, suspect, recover)
         bench.link((2, 4))
     bench.sleep(4 * RECOVER)
     assert any(each.view.quorate for node in bench.engines for each in bench.take(node, Installed))
+
+
+@pytest.mark.parametrize("hangs", [2, 3])
+def test_a_newcomer_that_the_quorum_needs_joins_beside_a_hanging_member(hangs):
+    bench = Hanging(3)
+    bench.start(2, 3)
+    bench.link_all()
+    bench.sleep(2 * DETECT)
+    bench.start(1)
+    bench.link_all()
+    bench.deaf.add(hangs)
+    bench.sleep(3 * RECOVER)
+    assert any(each.view.quorate for each in bench.take(1, Installed))
 
 
 def test_a_view_is_not_put_off_for_sessions_that_carry_nothing():

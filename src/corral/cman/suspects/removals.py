@@ -7,7 +7,8 @@ loses. Three rules correct that. Each has a bound, after which the best set deci
    that drops a member for its links, for up to `recover`.
 2. Otherwise the removal waits for `detect`, in which a second bad link may show the suspect.
 3. A member of a quorum objects to a proposal that leaves out a member which it hears and wants, for up to `recover`.
-   It believes only the coordinator of its own choice, which alone can know that a member does not answer.
+   It believes only the coordinator of its own choice, which alone can know that a member does not answer. A newcomer
+   is never believed. That needs no bound, because the members pass over it and then ask for themselves.
 
 The bounds of rules 1 and 3 begin with their first use since the last quorate view. If they began with each use, they
 would start again whenever the wait for a member that does not answer has ended.
@@ -92,7 +93,9 @@ class Removals:
         newest, view = self._local.newest, self._local.view
         if own is None or newest is None or (view and not view.quorate) or not self.spares(own, members):
             return False
-        is_believed = proposer.node == own.coordinator != self._peers.suspect and proposer in newest.members
+        if proposer not in newest.members:
+            return True
+        is_believed = proposer.node == own.coordinator != self._peers.suspect
         return not is_believed and self._objection.use(now)
 
     def spares(self, own: WantedView | None, members: tuple[NodeIncarnation, ...]) -> bool:
