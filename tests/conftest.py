@@ -30,7 +30,9 @@ settings.load_profile("corral")
 SKIPS = Path(__file__).parent / "ci-skips.txt"
 
 # The tests of installations, releases and restarts must show that each program starts from its files.
-REAL_STARTS = re.compile(r"tests/(installed/|released/|integration/install/|(integration|conformance)/.*(?<!without_a_)restart)")
+REAL_STARTS = re.compile(
+    r"tests/(installed/|released/|integration/install/|(integration|conformance)/.*(?<!without_a_)restart)"
+)
 
 # One process runs a whole file of tests with real nodes, so the longest files begin first.
 LONGEST = [

@@ -332,6 +332,15 @@ def test_a_newcomer_that_the_quorum_needs_joins_beside_a_hanging_member(hangs):
     assert any(each.view.quorate for each in bench.take(1, Installed))
 
 
+@pytest.mark.parametrize(("shaky", "is_believed"), [((2, 3), True), ((2, 3, 4, 5), False)])
+def test_a_suspected_coordinator_is_believed_while_most_of_its_links_are_sound(shaky, is_believed):
+    bench = Cables(8).whole()
+    rows = {node: bench.row(node) for node in bench.nodes}
+    bench.step(3, ConnectivityChanged(rows | {1: rows[1]._replace(shaky=frozenset(shaky))}, 1))
+    bench.receive(3, 1, Prepare(7, tuple(NodeIncarnation(node, 10) for node in bench.nodes if node != 2)))
+    assert bench[3].stopped == is_believed
+
+
 def test_a_view_is_not_put_off_for_sessions_that_carry_nothing():
     """CMAN-29."""
     bench = Cables(3).whole()

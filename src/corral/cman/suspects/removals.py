@@ -24,7 +24,7 @@ from corral.base.time import FOREVER, Instant
 from corral.cman.agreement import voters
 from corral.cman.member import LocalMember
 from corral.cman.peers import Peers
-from corral.cman.suspects.find import all_report, heard_well
+from corral.cman.suspects.find import all_report, heard_well, suspect_of
 from corral.cman.target import WantedView, is_well
 from corral.cman.timing import Timing
 
@@ -95,7 +95,7 @@ class Removals:
             return False
         if proposer not in newest.members:
             return True
-        is_believed = proposer.node == own.coordinator != self._peers.suspect
+        is_believed = proposer.node == own.coordinator and not self._has_bad_port(proposer.node)
         return not is_believed and self._objection.use(now)
 
     def spares(self, own: WantedView | None, members: tuple[NodeIncarnation, ...]) -> bool:
@@ -105,6 +105,13 @@ class Removals:
             return False
         missed = {member.node for member in set(own.members).intersection(newest.members).difference(members)}
         return bool(missed - peers.rows[self._local.me.node].silent - {peers.suspect})
+
+    def _has_bad_port(self, node: NodeId) -> bool:
+        """Returns whether that node is the suspect, with at least half of its links. Among many nodes, one old mark and
+        the link to a member that does not answer would be enough to make a healthy coordinator the suspect."""
+        rows = self._peers.rows
+        suspect = suspect_of(rows)
+        return suspect is not None and suspect.node == node and 2 * len(suspect.peers) >= len(rows) - 1
 
     def _lost(self, target: WantedView | None) -> set[NodeIncarnation]:
         """Returns the members that this view hears well, and leaves out only for links or missing answers."""
