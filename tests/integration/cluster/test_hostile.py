@@ -286,7 +286,7 @@ def test_a_cluster_of_another_name_or_uuid_is_not_joined(cluster: LocalCluster, 
 @pytest.mark.parametrize(
     ("arguments", "status", "said"),
     [
-        ("up --nodes 2 --dir {new} --detect nan", 3, "detect is 0.1 to 120 seconds"),
+        ("up --nodes 2 --dir {new} --detect nan", 2, "'nan' is not a time"),
         ("up --nodes 2 --dir {occupied}", 1, "not empty and has no cluster"),
         ("gfs mkfs {new} --table aé:b --size 64M", 1, "CLUSTER:NAME"),
         ("gfs mkfs {new} --table a:b --size 1K", 1, "at least 16 MiB"),
