@@ -135,7 +135,9 @@ class Keeper:
         self.aborted: Counter[NodeId] = Counter()
         self.foreign: tuple[int, ...] = ()
         self._cleared_in: ViewId | None = None  # the newest view in which the unit was secured
-        self._first_read: tuple[ViewId, tuple[int, ...]] | None = None  # the keys with which the newest view began
+        self._read_in: ViewId | None = None  # the view of the newest read
+        self._newest_keys: tuple[int, ...] = ()
+        self._old_keys: tuple[int, ...] = ()  # from the last read before this node promised that view
         self._had_key = False
         self._lost = False
         self._refused = False
@@ -168,8 +170,9 @@ class Keeper:
         view = standing.view
         if view is None or view != before:
             return view is not None
-        if self._first_read is None or self._first_read[0] != view.id:
-            self._first_read = view.id, keys.keys
+        if self._read_in != view.id:
+            self._read_in, self._old_keys = view.id, self._newest_keys
+        self._newest_keys = keys.keys
         if keys.reservation is Reservation.OTHER:
             self.secured, self.ready = None, False
             raise UnusableUnit(self._is_foreign("a reservation of another program"))
@@ -241,10 +244,10 @@ class Keeper:
         return False
 
     def _is_late(self, number: int, view: View) -> bool:
-        """Returns whether an incarnation of this cluster outside the view has registered this key during the view."""
-        assert self._first_read is not None
+        """Returns whether an incarnation of this cluster outside the view may have registered this key after the view
+        had formed."""
         key = Key.decode(number)
-        is_old = any(key._replace(confirmed=each).number in self._first_read[1] for each in (False, True))
+        is_old = any(key._replace(confirmed=each).number in self._old_keys for each in (False, True))
         return key.tag == self.tag and not is_old and not is_of_member(number, self.tag, view)
 
     async def _check_aborts(self, keys: KeyList, view: View) -> None:

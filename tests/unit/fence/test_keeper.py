@@ -28,7 +28,7 @@ class Unheard:
 
     def __init__(self, *strangers, answers):
         self.keys, self.answers = {key(1), key(2), *strangers}, answers
-        self.sweeps = True
+        self.sweeps, self.epoch = True, 3
         self.keeper = Keeper(ME, TAG, self, self, 1)
 
     def look(self):
@@ -51,7 +51,7 @@ class Unheard:
         return 0
 
     def standing(self):
-        return Standing(View(ViewId(3, 1), (ME, MEMBER), True), 0, False, self.sweeps, [MEMBER])
+        return Standing(View(ViewId(self.epoch, 1), (ME, MEMBER), True), 0, False, self.sweeps, [MEMBER])
 
     async def consult(self, view):
         raise FenceError("node 2 has not agreed")
@@ -76,11 +76,22 @@ def test_a_key_that_may_belong_to_a_newer_view_stays(late, is_secured):
     assert late in unit.keys
 
 
+@pytest.mark.parametrize("has_read_before", [True, False])
+def test_such_a_key_also_stays_if_the_first_read_of_the_view_shows_it(has_read_before):
+    unit = Unheard(answers=False)
+    if has_read_before:
+        unit.look()
+    unit.epoch += 1
+    unit.keys.add(key(3))
+    unit.look()
+    assert key(3) in unit.keys
+
+
 def test_the_key_of_a_victim_goes_also_if_it_was_confirmed_meanwhile():
     unit = Unheard(key(3, confirmed=False), answers=False)
     unit.sweeps = False
     unit.look()
-    unit.keys, unit.sweeps = {key(1), key(2), key(3)}, True
+    unit.keys, unit.sweeps, unit.epoch = {key(1), key(2), key(3)}, True, 4
     unit.look()
     assert unit.keys == {key(1), key(2)}
 
