@@ -22,6 +22,7 @@ REMEDIES: Final[dict[type[causes.WaitCause], str]] = {
     causes.NoLease: "wait; if it lasts, this node was stalled or its network is broken: see the log of corrald",
     causes.RemovedNode: "this node was removed from the cluster, so stop its corrald for good",
     causes.KilledProcess: "repair the disk or mount for which that process waits",
+    causes.PortTest: "wait; if it lasts, repair the network of the suspected node, or let the firewalls pass TLS",
 }
 
 
