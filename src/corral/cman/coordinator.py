@@ -36,6 +36,8 @@ JOINS_MAX: Final = 1024  # joins that wait for a round to finish
 # A join waits for so many times `recover`: for the slot of a failed member, or for its own departure.
 JOIN_WAIT: Final = 4
 
+Lossy = Mapping[NodeId, tuple[NodeId, ...]]  # for each node, the peers of which it has lately missed a heartbeat
+
 
 @final
 class _Running:
@@ -95,8 +97,8 @@ class RecoveryCoordinator:
         """The rounds under way, with the nodes that have not reported Done."""
         return {name: tuple(sorted(run.waiting)) for name, run in sorted(self._running.items())}
 
-    def tick(self, now: Instant, suspect: NodeId | None) -> None:
-        self._evict_unreachable(now, suspect)
+    def tick(self, now: Instant, suspect: NodeId | None, lossy: Lossy) -> None:
+        self._evict_unreachable(now, suspect, lossy)
         self._refuse_late_joins(now)
         self._arm()
 
@@ -314,15 +316,18 @@ class RecoveryCoordinator:
         group, member, peer = key
         return (group, peer, member) in self._unreachable
 
-    def _evict_unreachable(self, now: Instant, suspect: NodeId | None) -> None:
-        """Evicts one of two participants without a session for `recover`: the one on the suspect, or else the one with
-        fewer peers, or else the one that has lately lost more sessions, or else the one with the higher id."""
+    def _evict_unreachable(self, now: Instant, suspect: NodeId | None, lossy: Lossy) -> None:
+        """Evicts one of two participants without a session for `recover`. The first of these that differs decides: it
+        runs on the suspect, has fewer peers, has lately lost more sessions, has more lossy links, has the higher id."""
         for key, since in sorted(self._unreachable.items()):
             group, member, peer = key
             if not self._mutual(key) or now - since < self._timing.recover_ns or {member, peer} & self._evicted:
                 continue
             broken = [m for pair, at in self._broken_at.items() if now - at < self._timing.shaky_for_ns for m in pair]
-            victim = max(member, peer, key=lambda m: (m.node == suspect, self._unreached(group, m), broken.count(m), m))
+            victim = max(
+                (m.node == suspect, self._unreached(group, m), broken.count(m), self._lossy_links(lossy, m.node), m)
+                for m in (member, peer)
+            )[-1]
             self._evicted.add(victim)
             other = peer if victim == member else member
             reason = f"it and {other} of {group} could not talk for {self._timing.recover_ns / 1e9:g} s"
@@ -330,6 +335,10 @@ class RecoveryCoordinator:
                 reason += f"; check that the firewalls admit {' and '.join(each.address for each in entries)}"
             self._send(_corrald_of(victim), Evict(self._view.id, victim, reason))
         self._unreachable = {k: v for k, v in self._unreachable.items() if not {k[1], k[2]} & self._evicted}
+
+    def _lossy_links(self, lossy: Lossy, node: NodeId) -> int:
+        """The number of members whose link to this node loses heartbeats, in either direction."""
+        return sum(other in lossy.get(node, ()) or node in lossy.get(other, ()) for other in self._view.nodes)
 
     def _entry(self, group: str, member: MemberId) -> Entry | None:
         return self._plan[group].entry(member) if group in self._plan else None

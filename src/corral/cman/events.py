@@ -48,6 +48,13 @@ class ConnectivityChanged(NamedTuple):
     suspect: NodeId | None = None
 
 
+class LossReported(NamedTuple):
+    """The peers of which `node`, which may be this one, has lately missed a heartbeat."""
+
+    node: NodeId
+    peers: tuple[NodeId, ...]
+
+
 class SuspectChanged(NamedTuple):
     """Another node, or none, has been the suspect for long enough to tell the operator."""
 

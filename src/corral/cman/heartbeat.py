@@ -43,6 +43,7 @@ from corral.cman.events import (
     LinkDown,
     LinksNarrow,
     LinkUp,
+    LossReported,
     MessageWaits,
     Proved,
     RecordChanged,
@@ -84,6 +85,7 @@ class HeartbeatLink:
         self.up = False
         self.row = Row(peer.incarnation, frozenset(), 0)  # from its newest heartbeat
         self.reported: object = None  # the fields from which `row` was made
+        self.lossy: tuple[NodeId, ...] | None = None  # from its newest heartbeat
         self.was_paused = False
         self.waiting: tuple[int | None, int] = (None, 0)  # the session and number of a message without acknowledgement
         self.waiting_since: Instant = 0
@@ -317,7 +319,8 @@ class HeartbeatEngine:
         if link is None or not _has_heartbeats(link) or link.peer != peer or not self._plausible(beat):
             self.dropped += 1
             return
-        self.gaps.arrived(now, peer.node, beat.counter)
+        if self.gaps.arrived(now, peer.node, beat.counter):
+            self._bad.missed(now, peer.node)
         if beat.counter <= link.counter:
             return  # late or repeated: it contains nothing new
         link.counter = beat.counter
@@ -336,6 +339,9 @@ class HeartbeatEngine:
             up, silent, shaky = frozenset(beat.up), frozenset(beat.silent), frozenset(beat.shaky)
             link.row = Row(link.incarnation, up, beat.flags, silent, shaky, beat.wait_ms > 0)
             self._changed = self._changed or link.up
+        if beat.lossy != link.lossy:  # It is no part of the row, whose changes each cost a search for a view.
+            link.lossy = beat.lossy
+            self._out.emit.append(LossReported(link.node, beat.lossy))
         if not link.up and link.ack > 0 and self._expires(link) > now:
             link.up = True
             self._expiry = min(self._expiry, self._expires(link))
@@ -361,7 +367,7 @@ class HeartbeatEngine:
             and 0 < beat.counter < EPOCH_MAX
             and 0 <= beat.ack <= self._counter
             and 0 <= beat.echo <= self._counter
-            and max(len(beat.up), len(beat.silent), len(beat.shaky)) <= UP_MAX
+            and max(len(beat.up), len(beat.silent), len(beat.shaky), len(beat.lossy)) <= UP_MAX
             and 0 <= beat.wait_ms < EPOCH_JUMP_MAX
         )
 
@@ -480,7 +486,11 @@ class HeartbeatEngine:
                 is_willing = bool(link.row.flags & WILLING)
                 self._bad.look(now, node, is_late=is_late, was_paused=link.was_paused, is_willing=is_willing)
                 self._bad.measured(now, node, self.round_trip_ns(node))
-        return self._bad.renew(now)
+        lossy = self._bad.lossy
+        has_changed = self._bad.renew(now)
+        if self._bad.lossy != lossy:
+            self._out.emit.append(LossReported(self.me.node, self._bad.lossy))
+        return has_changed
 
     def _own_flags(self) -> int:
         return self.flags | SUSPECTS | self._hanging | (QUIET if self.quiet else 0)
@@ -520,6 +530,7 @@ class HeartbeatEngine:
                 self._bad.shaky,
                 now < self._paused_until,
                 self.returns.wait_ns(now, node) // MILLISECOND if now < self.lease_until else 0,
+                self._bad.lossy,
             )
             self._out.send.append((link.peer, beat))
         self._extend_lease(now)

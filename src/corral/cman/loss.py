@@ -1,6 +1,6 @@
 """Counts lost heartbeats, and decides whether a link loses packets (docs/internals/design/comm.md, Bad links).
 
-The result is only for operators. The membership does not use it.
+That decision is only for operators. The membership does not use it.
 
 Each heartbeat has the next counter of its sender, so a gap is a lost packet. A sender that is stalled leaves no gap,
 because its counter waits too. These gaps are no loss:
@@ -56,7 +56,8 @@ class HeartbeatGaps:
         """This node runs again. It first reads what its socket has kept, and finds a gap with the next heartbeat."""
         self._excused_until = now + 2 * heartbeat_ns
 
-    def arrived(self, now: Instant, node: NodeId, counter: int) -> None:
+    def arrived(self, now: Instant, node: NodeId, counter: int) -> bool:
+        """Returns whether heartbeats are missing just before this one."""
         sender = self._senders[node]
         gap = counter - sender.newest - 1
         if gap < 0:
@@ -64,12 +65,14 @@ class HeartbeatGaps:
                 sender.missing.discard(counter)
                 sender.overdue.discard(counter)
                 sender.arrived += 1
-            return
-        if sender.newest and gap <= GAP_MAX and now >= self._excused_until:
+            return False
+        counts = sender.newest > 0 and gap <= GAP_MAX and now >= self._excused_until
+        if counts:
             sender.arrived += 1
             if gap and len(sender.missing) < MISSING_MAX:
                 sender.missing.update(range(sender.newest + 1, counter))
         sender.newest = counter
+        return counts and gap > 0
 
     def take(self, node: NodeId) -> Packets:
         """Returns the heartbeats since the last call. One is lost if it has been missing since before that call."""

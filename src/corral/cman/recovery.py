@@ -52,6 +52,7 @@ from corral.base.view import Round, View
 from corral.base.world import ProcessId
 from corral.cman import group_table
 from corral.cman.coordinator import JOIN_WAIT, RecoveryCoordinator
+from corral.cman.events import LossReported
 from corral.cman.groups import ServiceGroup, groups_of, stack_above
 from corral.cman.identities import keep_identities, merge_identities, without_departed
 from corral.cman.preparations import merge_preparations
@@ -120,6 +121,7 @@ class RecoveryEngine:
         self._timing: Final = timing
         self._state = state
         self.suspect: NodeId | None = None
+        self._lossy: Final[dict[NodeId, tuple[NodeId, ...]]] = {}  # by the node that reports these links
         self._table_view = ViewId(0, 0)
         self._table_sequence = 0
         self._last_sequence = 0  # sequence of the newest Begin of this view
@@ -222,10 +224,12 @@ class RecoveryEngine:
             self._report(Unreachable(self._view_id(), event.group, event.member, event.peer, event.down))
         elif isinstance(event, Suspected):
             self.suspect = event.node
+        elif isinstance(event, LossReported):
+            self._lossy[event.node] = event.peers
         elif isinstance(event, Fenced):
             self._fenced(event.node)
         elif isinstance(event, Tick) and self._coordinator is not None:
-            self._coordinator.tick(now, self.suspect)
+            self._coordinator.tick(now, self.suspect, self._lossy)
 
     # -- views
 

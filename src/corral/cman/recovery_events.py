@@ -6,6 +6,7 @@ from corral.base.engine import Received, Tick
 from corral.base.ids import MemberId, NodeId, NodeIncarnation, ViewId
 from corral.base.view import Round, View
 from corral.base.world import ProcessId
+from corral.cman.events import LossReported
 from corral.cman.groups import Entry, ServiceGroup
 from corral.cman.recovery_wire import Attachment, RecoveryMessage
 
@@ -149,6 +150,7 @@ RecoveryEvent = (
     | LocalReach
     | Fenced
     | Suspected
+    | LossReported
     | Received[RecoveryMessage]
     | Tick
 )

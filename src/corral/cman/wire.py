@@ -57,6 +57,7 @@ class Heartbeat(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
     shaky: tuple[NodeId, ...] = ()  # the nodes whose link was lately silent, slow or broken, although they ran
     was_paused: bool = False  # The sender did not run for a while in the last `detect`, which explains its silence.
     wait_ms: int = 0  # how much longer the receiver, which is the suspect, should wait before it joins
+    lossy: tuple[NodeId, ...] = ()  # the nodes of which the sender has lately missed a heartbeat
 
 
 HEARTBEATS: Final[Codec[Heartbeat]] = Codec([Heartbeat])

@@ -12,6 +12,7 @@ from corral.cman.events import (
     LeaseExtended,
     LeaseLapsed,
     Left,
+    LossReported,
     Outdated,
     RecordChanged,
     StopServices,
@@ -66,6 +67,8 @@ class Views:
             self._newcomers.rows = event.rows
             node.claim.consider()
             node.recovery_driver.feed(Suspected(event.suspect))
+        elif isinstance(event, LossReported):
+            node.recovery_driver.feed(event)
         elif isinstance(event, RecordChanged):
             node.network.record_changed()
             node.claim.record_changed()

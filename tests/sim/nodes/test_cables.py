@@ -5,6 +5,7 @@ import pytest
 from corral.base.errors import ClusterError
 from corral.base.time import SECOND
 from corral.cman import heartbeat
+from corral.cman.suspects.links import ShakyLinks
 from corral.fence.keeper import Keeper
 from corral.monitor.explain.choice import Target
 from corral.monitor.explain.gathering import Gathering, ask_cluster
@@ -16,9 +17,10 @@ from corral.monitor.snapshot import take_snapshot
 from corral.node.answers.causes import cause_of_node
 from tests.sim.replay import run_seeds
 from tests.simulator import harness
-from tests.simulator.links import Cut, Delay, Narrow
+from tests.simulator.links import Cut, Delay, Loss, Narrow
 from tests.simulator.network import DROP
 from tests.support.nodes import cables
+from tests.support.nodes.firewalls import PORT
 from tests.support.plants.beside import caught_by
 from tests.support.plants.source import rewrite
 
@@ -57,6 +59,29 @@ def test_a_coordinator_that_reaches_only_some_nodes_goes_alone():
 @caught_by("CMAN-27", test_a_coordinator_that_reaches_only_some_nodes_goes_alone)
 def test_plant_no_node_follows_the_reports(patch):
     patch.setattr(heartbeat, "SUSPECTS", 0)
+
+
+def test_of_two_participants_without_a_session_the_one_whose_port_loses_heartbeats_goes():
+    async def story(sim):
+        cluster = await working(sim, 3)
+        cluster.protect([1, 3])
+        sim.network.lay(Loss(0.05), ["n2"], ["n1", "n3"])
+        await cluster.wait(10)
+        sim.network.firewall = lambda *way: DROP if {*way[:2]} == {"n2", "n3"} and way[2] != PORT else ""
+        while not cluster.node(2).parts.supervisor.evictions:
+            for connection in list(cluster.healthy[3].connections):
+                if connection.node == 2:
+                    connection.break_at(sim.now, "reset by the test")
+            await cluster.wait(1)
+            assert sim.now < 60 * SECOND
+            assert cluster.node(1).parts.recovery.suspect is None
+
+    harness.run(1, story)
+
+
+@caught_by("CMAN-27", test_of_two_participants_without_a_session_the_one_whose_port_loses_heartbeats_goes)
+def test_plant_missed_heartbeats_are_not_reported(patch):
+    patch.setattr(ShakyLinks, "missed", lambda *_: None)
 
 
 def test_a_port_that_flaps_waits_longer_each_time_until_an_operator_ends_that():

@@ -19,6 +19,7 @@ from corral.cman.events import (
     LeaseLapsed,
     LinkDown,
     LinkUp,
+    LossReported,
     MessageWaits,
     Proved,
     RecordChanged,
@@ -524,6 +525,17 @@ def test_a_link_that_returns_from_silence_stays_shaky_for_a_while():
     assert reports(bench) == ((), (2,))
     bench.converse(4 * BEAT, 2, 3)
     assert reports(bench) == ((), ())
+
+
+def test_one_missed_heartbeat_is_reported_for_a_while_and_changes_no_row():
+    bench = silent_for(0)
+    bench.events.clear()
+    bench.counters[2] += 1
+    bench.converse(2 * BEAT, 2, 3, lossy=(3,))
+    assert bench.newest(3).lossy == (2,)
+    bench.converse(TIMING.shaky_for_ns, 2, 3, lossy=(3,))
+    assert bench.take(LossReported) == [(2, (3,)), (3, (3,)), (1, (2,)), (1, ())]
+    assert not bench.take(ConnectivityChanged)
 
 
 def test_a_pause_of_the_peer_leaves_no_mark():

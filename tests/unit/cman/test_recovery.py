@@ -10,6 +10,7 @@ from corral.base.view import Round, Slotted, View
 from corral.base.world import ProcessId
 from corral.cman import group_table
 from corral.cman.coordinator import JOINS_MAX
+from corral.cman.events import LossReported
 from corral.cman.groups import Entry, ServiceGroup
 from corral.cman.recovery import RecoveryEngine
 from corral.cman.recovery_events import (
@@ -509,6 +510,31 @@ def test_of_two_members_without_a_session_the_one_that_has_lost_others_too_is_ev
     cluster.step(1, TICK)
     cluster.settle()
     assert [line.partition(":")[0] for line in cluster.told() if "evict" in line] == ["1 evict 1.1"]
+
+
+@pytest.mark.parametrize(
+    ("lossy", "victim"),
+    [
+        ({1: (2,), 3: (2,)}, 2),
+        ({2: (1, 3)}, 2),
+        ({1: (2,)}, 2),
+        ({2: (3,), 3: (2,)}, 3),
+        ({1: (2, 3)}, 3),
+        ({4: (2,)}, 3),
+    ],
+)
+def test_of_two_members_without_a_session_the_one_with_more_lossy_links_is_evicted(lossy, victim):
+    cluster = active(1, 2, 3)
+    two, three = (cluster.join(node, "dlm:home", 1) for node in (2, 3))
+    cluster.step(2, LocalReach(two, "dlm:home", three, down=True))
+    cluster.step(3, LocalReach(three, "dlm:home", two, down=True))
+    for report in lossy.items():
+        cluster.step(1, LossReported(*report))
+    cluster.settle()
+    cluster.now = RECOVER
+    cluster.step(1, TICK)
+    cluster.settle()
+    assert [line.partition(":")[0] for line in cluster.told() if "evict" in line] == [f"{victim} evict {victim}.1"]
 
 
 def test_of_two_members_without_a_session_the_one_with_fewer_peers_is_evicted() -> None:

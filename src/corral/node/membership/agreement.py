@@ -34,6 +34,7 @@ from corral.cman.events import (
     LinkDown,
     LinksNarrow,
     LinkUp,
+    LossReported,
     OtherFenced,
     Outdated,
     RecordChanged,
@@ -235,7 +236,7 @@ class Agreement:
     # -- output of the engines
 
     def _links_event(self, event: object) -> None:
-        if isinstance(event, LeaseExtended | LeaseLapsed):
+        if isinstance(event, LeaseExtended | LeaseLapsed | LossReported):
             self._report(event)
         elif isinstance(event, ConnectivityChanged):
             self._agreeing.feed(event)
