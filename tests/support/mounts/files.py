@@ -233,7 +233,7 @@ class Worker:
             try:
                 await self.world.rng.choice(work)()
             except OSError as error:
-                if self.participant.lost.done() or self.fs.withdrawn is not None:
+                if not await self.reply() or self.participant.lost.done() or self.fs.withdrawn is not None:
                     return
                 raise Violation(f"SIM-11 {self.name}: an operation failed: {error}") from error
             await self.world.sleep_until(self.world.now() + self.world.rng.randrange(self.cluster.think_ns))

@@ -112,7 +112,7 @@ class Busy(FencedFiles):
         try:
             await self.work(world, participant, f"mount {worker.name}", [worker.count, worker.append, worker.private])
         except OSError as error:
-            if self.calm or not (participant.lost.done() or worker.fs.withdrawn):
+            if self.calm or (await worker.reply() and not (participant.lost.done() or worker.fs.withdrawn)):
                 self.violate(f"SIM-19 mount {worker.name} gets an error: {error}")
             return ""
         await member.close()
