@@ -72,8 +72,8 @@ def network_entries(facts: WaitFacts, target: Target, *, has_waits: bool) -> Ite
 
 
 def stories(facts: WaitFacts, target: Target, now: float) -> Iterator[Story]:
-    """Yields the story of the target if that is a node to which the logs point. Without a target, it yields those of
-    all such nodes that are not over. The node that has seen most tells it."""
+    """Yields the story of the target if the logs point to that node. Without a target, it yields the story of each
+    such node, unless it is over. Each story comes from the log of the node that has seen most of it."""
     logs = {node: [(it.wall_seconds, it.entry.event) for it in entries] for node, entries in facts.histories.items()}
     label = names_in(facts.memberships[facts.asked]).label
     for node in sorted(_blamed(logs)):
@@ -115,7 +115,8 @@ def _about(node: NodeId, entries: Log, label: Label) -> Iterator[Happening]:
                 text = "it joins" if is_member else "the others go on without it"
         elif isinstance(event, log.NodeSuspected | log.NoSuspect):
             was_suspect, is_suspect = is_suspect, isinstance(event, log.NodeSuspected) and event.node == node
-            text = event.sentence(label) if is_suspect else "it is no longer suspected" * was_suspect
+            if is_suspect or was_suspect:
+                text = event.sentence(label) if is_suspect else "it is no longer suspected"
         elif getattr(event, "node", None) == node:
             text = _sentence(event, label)
         if text:
