@@ -194,6 +194,7 @@ BODIES: Final[Mapping[str, Body]] = {
     "cables": Body("nodes.cables:locks", 1000, 5),
     "cables.files": Body("nodes.cables:shared", 100, 2),
     "cables.large": Body("nodes.cables:large", 20, 1),
+    "cables.lossy": Body("nodes.cables:lossy", 48, 2),
     "cables.mixed": Body("nodes.mixed:locks", 300, 5),
     "cables.upgrade": Body("nodes.mixed:upgrade", 100, 2),
     "nodes.changes": Body("nodes.changes:changes", 300, 3),

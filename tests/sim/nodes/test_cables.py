@@ -27,7 +27,7 @@ from tests.support.plants.source import rewrite
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.parametrize(("body", "count"), [("cables", 6), ("cables.files", 1)])
+@pytest.mark.parametrize(("body", "count"), [("cables", 6), ("cables.files", 1), ("cables.lossy", 1)])
 def test_a_bad_port_costs_no_other_node(body, count):
     assert all(run.faults and run.operations for run in run_seeds(body, count=count))
 

@@ -1,8 +1,9 @@
 """Whole nodes with the default timers, of which one has a bad network port (CMAN-27).
 
-    make sim BODY=cables SEED=n          3, 5 or 8 nodes with locks
-    make sim BODY=cables.files SEED=n    3 or 5 nodes with a filesystem
-    make sim BODY=cables.large SEED=n    32 nodes with locks
+    make sim BODY=cables SEED=n              3, 5 or 8 nodes with locks
+    make sim BODY=cables.files SEED=n        3 or 5 nodes with a filesystem
+    make sim BODY=cables.lossy SEED=0..47    the same with steady loss; it counts the longest waits of healthy nodes
+    make sim BODY=cables.large SEED=n        32 nodes with locks
 
 The port loses packets, flaps, delays them, limits their rate, drops the large ones, or reaches only some nodes.
 Meanwhile its own node may reboot. Another one may join, restart or lose its power, if the rest is still a quorum
@@ -241,10 +242,28 @@ async def large(sim):
     return await play(with_locks(sim, 32))
 
 
-async def shared(sim):
+async def with_files(sim):
     sim.disk(files.DEVICE, files.SIZE)
     await files.prepare(sim, sim.machine(99, hosts=("outside",)).attach("administrator").world)
-    cluster = CabledFiles(sim, sim.rng.choice((3, 5)), luns=[keyed.make_lun(sim)])
+    return CabledFiles(sim, sim.rng.choice((3, 5)), luns=[keyed.make_lun(sim)])
+
+
+async def lossy(sim):
+    cluster = await with_files(sim)
+    await cluster.until(cluster.works, 60, "the cluster did not form")
+    bad, percent = sim.rng.choice((1, 2)), sim.rng.choice((10, 30))
+    cluster.protect([number for number in cluster.numbers if number != bad])
+    Port(cluster, bad).lay(Loss(percent / 100), ways=("both",))
+    await cluster.wait(FAULT_SECONDS)
+    if percent == 10 and cluster.longest_wait > RECOVER:
+        raise Violation(f"CMAN-27 a healthy node has waited {cluster.longest_wait / SECOND:.1f} s at a loss of 10 %")
+    limit = 5 * (cluster.longest_wait // (5 * SECOND) + 1)
+    counts = Counter({f"at a loss of {percent} %, the longest wait is below {limit:2} s": 1})
+    return {"operations": cluster.acknowledged.operations, "faults": 1, "counts": counts}
+
+
+async def shared(sim):
+    cluster = await with_files(sim)
     result = await play(cluster)
     world = await files.blackout(sim)
     cluster.lun.keys.lose()  # so that the administrator can write
