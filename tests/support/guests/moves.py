@@ -96,7 +96,8 @@ class MovingWorld(World):
 
     def store(self, host, uuid, record):
         super().store(host, uuid, record)
-        assert "block job" not in record.definition.obstacle, f"MOVE-3: the protection of {uuid} is suspended"
+        obstacle = record.definition.obstacle if record else ""
+        assert "block job" not in obstacle, f"MOVE-3: the protection of {uuid} is suspended"
 
     def check_settled(self):
         for uuid, record in self.records.items():
