@@ -30,9 +30,9 @@ from bench.peers import PAGE
 from msgspec.structs import replace
 
 import corral
-from corral.guests.snapshots import directories
-from corral.guests.snapshots.manifest import encode
-from corral.guests.snapshots.subject import GUEST, Subject
+from corral.snapshots import directories
+from corral.snapshots.manifest import encode
+from corral.snapshots.subject import GUEST, Subject
 
 READS: Final = "--rw=randread --bs=4k --iodepth=32"
 SNAPSHOTS: Final = 100

@@ -21,6 +21,7 @@ MOVED: Final = (
     ("cli", "cli.node", "join nodeoptions=options nodestep=step"),
     ("cli", "cli.setup", "demo init initstep local over providercheck providers upgrade"),
     ("cli", "localcluster", "layout localcluster=cluster"),
+    ("cli.snapshot", "monitor", "results=replicas"),
     ("corrald", "corrald", "remounting=mounting room=freespace"),
     ("deploy", "config", "edits linkedits"),
     ("deploy", "deploy", "datastores=steps ssh=reach"),
@@ -58,6 +59,19 @@ MOVED: Final = (
     ("gfs.restart", "gfs.admin", "pausing resuming"),
     ("gfs.restart", "gfs.cache", "graces state=restartstate"),
     ("gfs.tools", "gfs.disk", "label"),
+    ("guests", "guests.adapters", "hypervisor images ledger qemu store threads tpm"),
+    ("guests", "guests.pure", "engine placement records rules status"),
+    ("guests", "guests.serving", "admission checks chores local migration peers recorder requests service"),
+    ("guests", "snapshots", "definition durable qcow2 sparse"),
+    ("guests.moves", "guests.adapters", "files=movefiles mirrors"),
+    ("guests.moves", "guests.pure", "intent unknown"),
+    ("guests.moves", "guests.serving", "guests=moves"),
+    ("guests.replicas", "guests.serving", "scheduled=replication"),
+    ("guests.replicas", "snapshots.replicas", "changes content directories=results expiry incoming job link messages"),
+    ("guests.replicas", "snapshots.replicas", "points receiver recovery screening sender"),
+    ("guests.snapshots", "guests.adapters", "guestfiles pause"),
+    ("guests.snapshots", "guests.serving", "guests=snapshots"),
+    ("guests.snapshots", "snapshots", "directories draft identity manifest owners restoring retention subject"),
     ("mount", "mount", "again=autoremount"),
     ("node", "", "revisions=config"),
     ("node", "config", "configtext=text names providertables"),
@@ -81,6 +95,7 @@ MOVED: Final = (
     ("real", "real.pki", "certificate identity keyrequest trust"),
     ("real", "real.proc", "participants process procstat=procfs procstates program resident"),
 )
+DIVIDED: Final = ("corral.guests.moves", "corral.guests.replicas", "corral.guests.snapshots")  # These are empty now.
 _PRESENT: Final = {
     f"corral.{former}.{module.partition('=')[0]}": ".".join(
         filter(None, ("corral", present, module.rpartition("=")[2]))
@@ -101,6 +116,8 @@ class FormerNames:
     """A finder and loader of Python's import system. Both names give the same module."""
 
     def find_spec(self, name: str, *_: object) -> ModuleSpec | None:
+        if name in DIVIDED:
+            return ModuleSpec(name, None, is_package=True)
         return ModuleSpec(name, self) if present_name(name) else None  # type: ignore[arg-type]
 
     def create_module(self, spec: ModuleSpec) -> None:

@@ -14,7 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from msgspec.structs import replace
 
-from corral.guests.store import Store
+from corral.guests.adapters.store import Store
 from corral.localcluster.demo.checks import Failed
 from corral.localcluster.demo.ha.hosts import until
 from tests.integration import snapshots

@@ -14,13 +14,14 @@ import signal
 import sys
 from pathlib import Path
 
-from corral.guests import rules
-from corral.guests.records import Restoring
-from corral.guests.snapshots import pause, restoring
-from corral.guests.snapshots.subject import GUEST, Subject
-from corral.guests.store import Store
+from corral.guests.adapters import pause
+from corral.guests.adapters.store import Store
+from corral.guests.pure import rules
+from corral.guests.pure.records import Restoring
 from corral.localcluster.demo.checks import Failed
 from corral.localcluster.demo.ha.hosts import until
+from corral.snapshots import restoring
+from corral.snapshots.subject import GUEST, Subject
 from tests.integration.protected import NAME, SERVICE, health, host_of, play, refused
 from tests.support.guests.real import define, processes
 

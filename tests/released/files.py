@@ -14,7 +14,7 @@ from typing import Final
 import msgspec
 
 from corral.gfs.disk import format as fmt
-from corral.guests import store
+from corral.guests.adapters import store
 from tests.released import compare
 from tests.released.version import PRESENT, Release, Version
 from tests.support.archives import extract

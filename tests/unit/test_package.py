@@ -52,7 +52,7 @@ def test_the_required_libraries_are_those_that_are_imported() -> None:
     extras = {extra: {SOURCE / "integrations" / f"{extra}.py"} for extra in ("fsspec", "tooz")}
     exporting = ("families", "health", "samples", "serving")
     extras["metrics"] = {SOURCE / "monitor" / "metrics" / f"{name}.py" for name in exporting}
-    extras["libvirt"] = {SOURCE / "guests" / "hypervisor.py"}
+    extras["libvirt"] = {SOURCE / "guests" / "adapters" / "hypervisor.py"}
     extras["otel"] = {SOURCE / "locks" / "tracing.py"}
     extras["web"] = {SOURCE / "monitor" / "web" / f"{name}.py" for name in ("access", "serving")}
     assert named(PROJECT["dependencies"]) == imported(set(SOURCE.rglob("*.py")).difference(*extras.values())) - {

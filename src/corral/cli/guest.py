@@ -17,9 +17,9 @@ from corral.cli.options import Rate, Size, Time, yes_option
 from corral.cli.output import confirm_unless, json_option, print_json, print_table, tell
 from corral.cli.target import acts_on_own_node, acts_through_member_here, asks_member
 from corral.guests.keeper import ISOLATION_S, WATCHDOG
-from corral.guests.local import EVACUATION_S
-from corral.guests.records import PRIORITY_MAX, MoveOrder
-from corral.guests.status import NO_SERVICE, GuestStatus
+from corral.guests.pure.records import PRIORITY_MAX, MoveOrder
+from corral.guests.pure.status import NO_SERVICE, GuestStatus
+from corral.guests.serving.local import EVACUATION_S
 from corral.monitor.guests import guests_in
 from corral.monitor.snapshot import Snapshot, snapshot_at
 

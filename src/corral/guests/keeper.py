@@ -20,9 +20,9 @@ from typing import Final, NamedTuple, final
 from msgspec.structs import replace
 
 import corral
-from corral.guests.ledger import Entry, Ledger, Promise
-from corral.guests.qemu import Qemus
-from corral.guests.records import needs_watchdog
+from corral.guests.adapters.ledger import Entry, Ledger, Promise
+from corral.guests.adapters.qemu import Qemus
+from corral.guests.pure.records import needs_watchdog
 
 ISOLATION_S: Final = 60
 WATCHDOG: Final = "/dev/watchdog"

@@ -28,16 +28,16 @@ import msgspec
 
 import corral
 from corral.guests import hook
-from corral.guests.admission import Admission
-from corral.guests.hypervisor import LAST_XML, Hypervisor, load_libvirt
+from corral.guests.adapters.hypervisor import LAST_XML, Hypervisor, load_libvirt
+from corral.guests.adapters.ledger import Ledger
+from corral.guests.adapters.qemu import Qemus
+from corral.guests.adapters.store import RECORD_MAX, Store
 from corral.guests.keeper import ISOLATION_S, Keeper, Tools
-from corral.guests.ledger import Ledger
-from corral.guests.local import EVACUATION_S, Machine
-from corral.guests.qemu import Qemus
-from corral.guests.replicas.scheduled import Replication
-from corral.guests.requests import Requests
-from corral.guests.service import Service
-from corral.guests.store import RECORD_MAX, Store
+from corral.guests.serving.admission import Admission
+from corral.guests.serving.local import EVACUATION_S, Machine
+from corral.guests.serving.replication import Replication
+from corral.guests.serving.requests import Requests
+from corral.guests.serving.service import Service
 
 STATE: Final = Path(hook.STATE)
 RUNTIME: Final = Path("/run/corral-guests")

@@ -10,11 +10,11 @@ from typing import Final, final
 import msgspec
 
 import corral
-from corral.guests.hypervisor import JOB_S
-from corral.guests.moves.unknown import doubt_about
-from corral.guests.records import NAME, PRIORITY_MAX, VERSION, MoveOrder, Replica, Schedule
-from corral.guests.requests import Reply, Request
-from corral.guests.status import ACTIVE, NO_SERVICE, GuestStatus, Overview, overview
+from corral.guests.adapters.hypervisor import JOB_S
+from corral.guests.pure.records import NAME, PRIORITY_MAX, VERSION, MoveOrder, Replica, Schedule
+from corral.guests.pure.status import ACTIVE, NO_SERVICE, GuestStatus, Overview, overview
+from corral.guests.pure.unknown import doubt_about
+from corral.guests.serving.requests import Reply, Request
 
 ANSWER_S: Final = 60
 PEER_S: Final = 5

@@ -6,7 +6,7 @@ from typing import Any, Final, Literal
 from corral.base.capabilities import Capability
 from corral.base.ids import NodeId
 from corral.base.text import quoted, shell_word
-from corral.guests.records import (
+from corral.guests.pure.records import (
     CANNOT_RECEIVE,
     CANNOT_SEND,
     CANNOT_START,
@@ -20,14 +20,14 @@ from corral.guests.records import (
     Host,
     Replica,
 )
-from corral.guests.replicas import directories
-from corral.guests.status import ACTIVE, GuestStatus, Overview, is_recent, overview, without_place
+from corral.guests.pure.status import ACTIVE, GuestStatus, Overview, is_recent, overview, without_place
 from corral.monitor.findings import HealthFinding
 from corral.monitor.hostchecks import Failed
 from corral.monitor.scrubs import ago
 from corral.monitor.snapshot import Snapshot
 from corral.monitor.steps import NextStep, Site
 from corral.monitor.verdict import CheckCode
+from corral.snapshots.replicas import results as directories
 
 NAMED_MAX: Final = 5
 DOWN: Final = ("waiting", "failed", "paused")

@@ -13,11 +13,11 @@ from unittest.mock import Mock
 import pytest
 
 import corral
-from corral.guests.replicas.content import punch
-from corral.guests.replicas.receiver import COPIES
-from corral.guests.replicas.sender import Sender
-from corral.guests.snapshots import directories, draft, restoring
-from corral.guests.snapshots.draft import Draft
+from corral.snapshots import directories, draft, restoring
+from corral.snapshots.draft import Draft
+from corral.snapshots.replicas.content import punch
+from corral.snapshots.replicas.receiver import COPIES
+from corral.snapshots.replicas.sender import Sender
 from tests.integration.commands import command
 from tests.support.forms import sized
 from tests.support.guests.replicas import files_of, points_of
@@ -141,7 +141,7 @@ def test_retention_a_full_datastore_and_two_operators(images, monkeypatch):
     for _ in range(3):
         images.run("create", "--keep", "last=2")
     assert [each["is_automatic"] for each in images.listed().values()] == [False, True, True], "SNAP-4"
-    monkeypatch.setattr("corral.guests.snapshots.subject.FREE_MIN", 1)
+    monkeypatch.setattr("corral.snapshots.subject.FREE_MIN", 1)
     first, second = images.subject(1), images.subject(2)
     try:
         with pytest.raises(corral.ClusterError, match="is skipped"):

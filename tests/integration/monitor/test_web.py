@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from corral import sync
-from corral.guests.records import NAME, Host, Replica
-from corral.guests.status import GuestStatus, HostStatus, pack
+from corral.guests.pure.records import NAME, Host, Replica
+from corral.guests.pure.status import GuestStatus, HostStatus, pack
 from corral.localcluster.layout import free_port
 from tests.integration.browser import CHROMIUM, DRIVER, Browser
 from tests.integration.commands import CORRAL, Local, command

@@ -9,8 +9,8 @@ import pytest
 from msgspec.structs import replace
 
 from corral import ClusterError
-from corral.guests.records import Schedule
-from corral.guests.snapshots import retention
+from corral.guests.pure.records import Schedule
+from corral.snapshots import retention
 from tests.sim.replay import run_seeds
 from tests.support.forms import sized
 from tests.support.guests import chores, faults, moves, snapshots, stories

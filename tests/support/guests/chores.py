@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from corral import ClusterError, Fenced
-from corral.guests.records import CANNOT_START, KEPT_EDIT, UNCHECKED
+from corral.guests.pure.records import CANNOT_START, KEPT_EDIT, UNCHECKED
 from tests.support.guests import faults
 from tests.support.guests.cluster import Qemus
 from tests.support.guests.faults import virsh

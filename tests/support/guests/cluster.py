@@ -9,10 +9,10 @@ from msgspec.structs import replace
 
 import corral
 from corral.base.ids import MemberId
-from corral.guests import definition as definitions
-from corral.guests.images import last_in_use
-from corral.guests.ledger import Promise
-from corral.guests.records import Records, Sighting
+from corral.guests.adapters.images import last_in_use
+from corral.guests.adapters.ledger import Promise
+from corral.guests.pure.records import Records, Sighting
+from corral.snapshots import definition as definitions
 
 OPTIONS = ("rw", "lost=kill", "grace=50")
 LOOK_S = 0.5

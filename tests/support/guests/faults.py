@@ -7,7 +7,7 @@ from functools import partial
 from typing import NamedTuple
 
 from corral import ClusterError
-from corral.guests.records import End, Wanted
+from corral.guests.pure.records import End, Wanted
 from tests.support.guests.libvirt import CD, SECRET
 from tests.support.guests.world import World
 

@@ -7,9 +7,9 @@ from dataclasses import dataclass, field
 from functools import cache
 
 from corral import ClusterError
-from corral.guests import definition
-from corral.guests.definition import Snapshots
-from corral.guests.records import Copy, Domain, End
+from corral.guests.pure.records import Copy, Domain, End
+from corral.snapshots import definition
+from corral.snapshots.definition import Snapshots
 from tests.support.guests.processes import Process
 
 HOOK_SECONDS = 60

@@ -14,12 +14,13 @@ from posixpath import basename
 import pytest
 
 from corral import ClusterError
-from corral.guests import chores, definition
-from corral.guests.migration import DRAIN_S
-from corral.guests.moves.files import Plan
-from corral.guests.moves.guests import GuestMoves, Tools
-from corral.guests.moves.mirrors import Progress
-from corral.guests.records import MovedFile, MoveOrder
+from corral.guests.adapters.mirrors import Progress
+from corral.guests.adapters.movefiles import Plan
+from corral.guests.pure.records import MovedFile, MoveOrder
+from corral.guests.serving import chores
+from corral.guests.serving.migration import DRAIN_S
+from corral.guests.serving.moves import GuestMoves, Tools
+from corral.snapshots import definition
 from tests.support.guests import faults
 from tests.support.guests.cluster import datastore_of
 from tests.support.guests.libvirt import parse

@@ -11,11 +11,11 @@ from pathlib import PurePath
 from msgspec.structs import replace
 
 import corral
-from corral.guests.replicas import points, receiver, sender
-from corral.guests.replicas.link import Disconnected, Link
-from corral.guests.replicas.messages import BLOCK
-from corral.guests.snapshots.manifest import Item, Manifest, Owner, encode, next_order
-from corral.guests.snapshots.subject import GUEST, Subject
+from corral.snapshots.manifest import Item, Manifest, Owner, encode, next_order
+from corral.snapshots.replicas import points, receiver, sender
+from corral.snapshots.replicas.link import Disconnected, Link
+from corral.snapshots.replicas.messages import BLOCK
+from corral.snapshots.subject import GUEST, Subject
 
 UUID = "11111111-2222-4333-8444-555555555555"
 

@@ -10,12 +10,13 @@ from posixpath import basename
 from msgspec.structs import replace
 
 from corral import Busy, ClusterError
-from corral.guests import definition
-from corral.guests.records import Schedule
-from corral.guests.snapshots import guests, pause, restoring, retention
-from corral.guests.snapshots.draft import Source
-from corral.guests.snapshots.manifest import Item, Manifest
-from corral.guests.snapshots.subject import Listing
+from corral.guests.adapters import pause
+from corral.guests.pure.records import Schedule
+from corral.guests.serving import snapshots as guests
+from corral.snapshots import definition, restoring, retention
+from corral.snapshots.draft import Source
+from corral.snapshots.manifest import Item, Manifest
+from corral.snapshots.subject import Listing
 from tests.support.guests import faults, moves
 from tests.support.guests.libvirt import parse
 

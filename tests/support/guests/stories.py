@@ -7,7 +7,7 @@ from itertools import product
 from msgspec.structs import replace
 
 from corral import ClusterError
-from corral.guests.records import CANNOT_SEND, CANNOT_START, KEPT_EDIT, End, Finding, Wanted
+from corral.guests.pure.records import CANNOT_SEND, CANNOT_START, KEPT_EDIT, End, Finding, Wanted
 from tests.support.guests import faults
 from tests.support.guests.libvirt import CD, SECRET
 

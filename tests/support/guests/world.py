@@ -11,14 +11,14 @@ import msgspec
 
 import corral
 from corral.base.time import SECOND
-from corral.guests import definition
-from corral.guests.admission import Admission
 from corral.guests.keeper import ISOLATION_S, Keeper, Tools
-from corral.guests.local import EVACUATION_S, Machine
-from corral.guests.records import Guest, Wanted
-from corral.guests.requests import Reply, Request, Requests
-from corral.guests.service import Service
-from corral.guests.status import overview
+from corral.guests.pure.records import Guest, Wanted
+from corral.guests.pure.status import overview
+from corral.guests.serving.admission import Admission
+from corral.guests.serving.local import EVACUATION_S, Machine
+from corral.guests.serving.requests import Reply, Request, Requests
+from corral.guests.serving.service import Service
+from corral.snapshots import definition
 from tests.simulator.clock import Clock
 from tests.simulator.loop import Escaped, Scheduler
 from tests.support.engines.notation import line

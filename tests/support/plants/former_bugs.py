@@ -4,7 +4,7 @@ from typing import NamedTuple
 
 from corral.dlm.recovery import Recovery
 from corral.gfs.tools.fsck.evidence import lostwrites
-from corral.guests.moves.guests import GuestMoves
+from corral.guests.serving.moves import GuestMoves
 from tests.support.engines import keys_pair
 from tests.support.gfs.quotas import QuotaWork
 from tests.support.plants.source import rewrite

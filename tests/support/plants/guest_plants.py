@@ -3,19 +3,20 @@
 from collections.abc import Callable
 from typing import NamedTuple
 
-from corral.guests import definition, recorder, rules
-from corral.guests.admission import Admission
-from corral.guests.engine import Restarter
 from corral.guests.keeper import Keeper
-from corral.guests.local import LocalHost
-from corral.guests.migration import Mover
-from corral.guests.moves import intent
-from corral.guests.moves.guests import GuestMoves, Move
-from corral.guests.placement import Placement
-from corral.guests.recorder import Recorder
-from corral.guests.requests import Requests
-from corral.guests.service import Service
-from corral.guests.snapshots.guests import GuestSnapshots
+from corral.guests.pure import intent, rules
+from corral.guests.pure.engine import Restarter
+from corral.guests.pure.placement import Placement
+from corral.guests.serving import recorder
+from corral.guests.serving.admission import Admission
+from corral.guests.serving.local import LocalHost
+from corral.guests.serving.migration import Mover
+from corral.guests.serving.moves import GuestMoves, Move
+from corral.guests.serving.recorder import Recorder
+from corral.guests.serving.requests import Requests
+from corral.guests.serving.service import Service
+from corral.guests.serving.snapshots import GuestSnapshots
+from corral.snapshots import definition
 from tests.support.guests import chores, faults, moves, snapshots, stories
 from tests.support.plants.source import rewrite
 

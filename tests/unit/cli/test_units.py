@@ -12,7 +12,7 @@ from corral.base.units import read_seconds
 from corral.cli.main import main
 from corral.cli.options import Amount, Stored
 from corral.config import edits
-from corral.guests.snapshots.retention import period_text
+from corral.snapshots.retention import period_text
 from tests.support.configurations import CONFIG
 from tests.unit.cli.tree import commands
 

@@ -22,7 +22,7 @@ from corral.deploy.disks.findings import Finding, Level
 from corral.deploy.disks.reservations import Report, UnitReport
 from corral.deploy.steps.inspection import Inspection, lun_problems
 from corral.guests.keeper import ISOLATION_S
-from corral.guests.local import GRACE_SHARE
+from corral.guests.serving.local import GRACE_SHARE
 from corral.mount.imagereport import guest_in
 from corral.mount.options import parse as parse_options
 from tests.support import proxmox

@@ -8,7 +8,7 @@ from corral.config.datastores import DatastoreConfig
 from corral.config.schema import NodeConfig
 from corral.deploy.adapters.shell import Failed
 from corral.deploy.steps import protection
-from corral.guests import hypervisor
+from corral.guests.adapters import hypervisor
 
 NODES = [NodeConfig(node, f"192.0.2.{node}:7400") for node in (1, 2, 3)]
 DATASTORES = DatastoreConfig("files", "/dev/a"), DatastoreConfig("vms", "/dev/b", guests=True)

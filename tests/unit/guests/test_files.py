@@ -11,9 +11,11 @@ import time
 import pytest
 from msgspec.structs import replace
 
-from corral.guests import definition, hook, images, ledger, store, tpm
-from corral.guests.records import Copy, Guest, Sighting
-from corral.guests.store import Store
+from corral.guests import hook
+from corral.guests.adapters import images, ledger, store, tpm
+from corral.guests.adapters.store import Store
+from corral.guests.pure.records import Copy, Guest, Sighting
+from corral.snapshots import definition
 from tests.unit.guests.domains import UUID, xml_with
 
 
@@ -177,7 +179,9 @@ def test_a_late_overlay_is_found_in_any_directory(tmp_path, monkeypatch):
     (tmp_path / "a/b/loop").symlink_to(tmp_path)
     assert search(guest) == ""
     overlay = str(qcow2(tmp_path / "a/b/snapshot", "../../web"))
-    monkeypatch.setattr("corral.guests.store.SEARCH_S", 0)  # The search of its own datastore is never cut short.
+    monkeypatch.setattr(
+        "corral.guests.adapters.store.SEARCH_S", 0
+    )  # The search of its own datastore is never cut short.
     assert overlay in search(guest)
     backup = definition.to_record(guest.definition, Copy(guest.definition, guest.definition, backups=(overlay,)))
     assert search(guest, f"{tmp_path}/a/b/loop/a/b/snapshot") == search(replace(guest, definition=backup)) == ""

@@ -6,8 +6,9 @@ from unittest.mock import Mock
 import pytest
 
 from corral.base.errors import ClusterError
-from corral.guests import definition, hypervisor
-from corral.guests.records import Copy
+from corral.guests.adapters import hypervisor
+from corral.guests.pure.records import Copy
+from corral.snapshots import definition
 from tests.unit.guests.domains import UUID, xml_with
 
 RUNNING, PAUSED, SHUTDOWN = 1, 3, 4

@@ -13,16 +13,18 @@ from msgspec.structs import replace
 
 from corral import ClusterError
 from corral.deploy.commands import datastores
-from corral.guests import definition, hook, images, qcow2, store
-from corral.guests.moves import intent
-from corral.guests.moves.files import MoveFiles
-from corral.guests.moves.mirrors import Mirrors
+from corral.guests import hook
+from corral.guests.adapters import images, store
+from corral.guests.adapters.guestfiles import GuestFiles
+from corral.guests.adapters.mirrors import Mirrors
+from corral.guests.adapters.movefiles import MoveFiles
+from corral.guests.adapters.store import Moved, Store
 from corral.guests.operations import Operations
-from corral.guests.records import Guest, Host, MoveOrder, Moving, Stage
-from corral.guests.snapshots.guestfiles import GuestFiles
-from corral.guests.snapshots.subject import Subject
-from corral.guests.status import GuestStatus, HostStatus, Overview
-from corral.guests.store import Moved, Store
+from corral.guests.pure import intent
+from corral.guests.pure.records import Guest, Host, MoveOrder, Moving, Stage
+from corral.guests.pure.status import GuestStatus, HostStatus, Overview
+from corral.snapshots import definition, qcow2
+from corral.snapshots.subject import Subject
 from tests.support.plants.beside import caught_by
 from tests.unit.guests.domains import UUID, xml_with
 

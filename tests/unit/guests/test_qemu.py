@@ -8,7 +8,7 @@ import time
 
 import pytest
 
-from corral.guests import qemu
+from corral.guests.adapters import qemu
 from tests.support.real.stories import until
 
 # The main thread waits in the kernel for a child that never runs a program, as QEMU's may wait for a datastore. Only

@@ -8,9 +8,9 @@ import subprocess
 import pytest
 
 from corral import ClusterError
-from corral.guests import definition as definitions
-from corral.guests.replicas import expiry, recovery, screening
-from corral.guests.replicas.recovery import Order, Recovery
+from corral.snapshots import definition as definitions
+from corral.snapshots.replicas import expiry, recovery, screening
+from corral.snapshots.replicas.recovery import Order, Recovery
 from tests.support.guests.replicas import UUID, Site
 from tests.support.plants import source
 from tests.support.plants.beside import caught_by

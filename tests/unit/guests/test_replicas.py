@@ -17,16 +17,17 @@ from msgspec.structs import replace
 
 from corral import ClusterError
 from corral.cli.main import main
-from corral.guests.records import Definition, Guest, Replica, Schedule
-from corral.guests.replicas import content, expiry, link, points, receiver, scheduled, sender
-from corral.guests.replicas.incoming import Arriving
-from corral.guests.replicas.link import Link, frame
-from corral.guests.replicas.messages import BLOCK, CHUNK, Ask, Begin, Changes, File, Hello, State, Working
-from corral.guests.replicas.recovery import Order, Recovery
-from corral.guests.snapshots import restoring
-from corral.guests.snapshots import subject as subjects
-from corral.guests.snapshots.draft import Draft, Source
-from corral.guests.status import status_of
+from corral.guests.pure.records import Definition, Guest, Replica, Schedule
+from corral.guests.pure.status import status_of
+from corral.guests.serving import replication as scheduled
+from corral.snapshots import restoring
+from corral.snapshots import subject as subjects
+from corral.snapshots.draft import Draft, Source
+from corral.snapshots.replicas import content, expiry, link, points, receiver, sender
+from corral.snapshots.replicas.incoming import Arriving
+from corral.snapshots.replicas.link import Link, frame
+from corral.snapshots.replicas.messages import BLOCK, CHUNK, Ask, Begin, Changes, File, Hello, State, Working
+from corral.snapshots.replicas.recovery import Order, Recovery
 from tests.support.forms import sized
 from tests.support.guests.replicas import Site, files_of
 from tests.support.plants import source

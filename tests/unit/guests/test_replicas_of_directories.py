@@ -3,8 +3,8 @@
 import msgspec
 import pytest
 
-from corral.guests.records import Replica
-from corral.guests.replicas.directories import (
+from corral.guests.pure.records import Replica
+from corral.snapshots.replicas.results import (
     ERRORS_MAX,
     NO_ROOM,
     UNWATCHED_MAX,

@@ -10,16 +10,18 @@ import pytest
 from msgspec.structs import replace
 
 from corral import ClusterError
-from corral.guests import definition as definitions
-from corral.guests import hook, rules, store
-from corral.guests.definition import TPM_STATE
-from corral.guests.records import Guest, Restoring, Runner, Schedule, Wanted
-from corral.guests.snapshots import directories, guestfiles, pause, retention
-from corral.guests.snapshots.draft import Source
-from corral.guests.snapshots.guestfiles import GuestFiles
-from corral.guests.snapshots.manifest import Item, Manifest, Owner, decode, encode
-from corral.guests.snapshots.pause import Pause
-from corral.guests.snapshots.subject import Subject
+from corral.guests import hook
+from corral.guests.adapters import guestfiles, pause, store
+from corral.guests.adapters.guestfiles import GuestFiles
+from corral.guests.adapters.pause import Pause
+from corral.guests.pure import rules
+from corral.guests.pure.records import Guest, Restoring, Runner, Schedule, Wanted
+from corral.snapshots import definition as definitions
+from corral.snapshots import directories, retention
+from corral.snapshots.definition import TPM_STATE
+from corral.snapshots.draft import Source
+from corral.snapshots.manifest import Item, Manifest, Owner, decode, encode
+from corral.snapshots.subject import Subject
 from tests.support.plants import source
 from tests.support.plants.beside import caught_by
 

@@ -6,8 +6,8 @@ import pytest
 
 from corral import ProgramStatus
 from corral.api.host import STATUS_MAX
-from corral.guests.records import PAUSED, Finding, Host, Restart
-from corral.guests.status import GuestStatus, HostStatus, overview, pack
+from corral.guests.pure.records import PAUSED, Finding, Host, Restart
+from corral.guests.pure.status import GuestStatus, HostStatus, overview, pack
 
 
 @pytest.mark.slow

@@ -6,9 +6,10 @@ import sys
 import time
 from types import SimpleNamespace
 
-from corral.guests import hypervisor, main
-from corral.guests.hypervisor import Hypervisor
-from corral.guests.ledger import Promise
+from corral.guests import main
+from corral.guests.adapters import hypervisor
+from corral.guests.adapters.hypervisor import Hypervisor
+from corral.guests.adapters.ledger import Promise
 from tests.unit.guests.domains import xml_with
 
 # The first run hangs after its first sign of life, and the second one ends well.

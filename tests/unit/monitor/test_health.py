@@ -22,8 +22,8 @@ from corral.base.text import printable, shell_word
 from corral.base.time import SECOND
 from corral.cli.main import main
 from corral.corrald.hostmounts import RealHostMounts
-from corral.guests.records import NAME, VERSION, Finding, Host, Replica
-from corral.guests.status import GuestStatus, HostStatus, pack
+from corral.guests.pure.records import NAME, VERSION, Finding, Host, Replica
+from corral.guests.pure.status import GuestStatus, HostStatus, pack
 from corral.ipc import answers
 from corral.ipc.answers import DiskWait, FenceSetup, FenceTable, LongLockWait, ParticipantState, StandingDeadlock
 from corral.ipc.condition import (

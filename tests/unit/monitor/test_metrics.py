@@ -22,9 +22,9 @@ from corral.api.gfs import FileUse
 from corral.base.ids import MemberId
 from corral.base.time import SECOND
 from corral.cli.main import main
-from corral.guests.records import NAME as GUESTS
-from corral.guests.records import Host, Replica, Restart
-from corral.guests.status import GuestStatus, HostStatus, pack
+from corral.guests.pure.records import NAME as GUESTS
+from corral.guests.pure.records import Host, Replica, Restart
+from corral.guests.pure.status import GuestStatus, HostStatus, pack
 from corral.ipc.answers import (
     NO_ANSWER,
     NO_LINK,

@@ -14,13 +14,14 @@ from corral.cli.commands import Commands
 from corral.cli.operations import run_operation
 from corral.cli.options import Stored, yes_option
 from corral.cli.output import confirm_unless, json_option, print_json, print_result, print_table, tell
-from corral.cli.snapshot import replicas, results
+from corral.cli.snapshot import replicas
 from corral.cli.snapshot.subjects import local_time, mounts_at, opened, subject_argument
 from corral.cli.target import acts_through_member_here
-from corral.guests.records import TARGETS_MAX, Schedule
-from corral.guests.snapshots import directories, identity, retention
-from corral.guests.snapshots.manifest import Manifest, check_name
-from corral.guests.snapshots.subject import GUEST, Subject, summaries
+from corral.guests.pure.records import TARGETS_MAX, Schedule
+from corral.monitor import replicas as results
+from corral.snapshots import directories, identity, retention
+from corral.snapshots.manifest import Manifest, check_name
+from corral.snapshots.subject import GUEST, Subject, summaries
 
 KEEP: Final = "Delete the automatic snapshots that this rule does not keep, such as hourly=24,daily=7 or last=10."
 

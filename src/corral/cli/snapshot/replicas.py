@@ -18,15 +18,15 @@ import click
 from corral.base.errors import ClusterError
 from corral.cli.options import Period, Rate
 from corral.cli.output import json_option, print_json, print_result, print_table, tell
-from corral.cli.snapshot.results import record
 from corral.cli.snapshot.subjects import local_time, opened, subject_argument
 from corral.cli.target import acts_through_member_here
-from corral.guests.records import EVERY_MAX, EVERY_MIN, Replica, sendable
-from corral.guests.snapshots import directories, identity
-from corral.guests.snapshots.subject import Subject
+from corral.guests.pure.records import EVERY_MAX, EVERY_MIN, Replica, sendable
+from corral.monitor.replicas import record
+from corral.snapshots import directories, identity
+from corral.snapshots.subject import Subject
 
 if TYPE_CHECKING:
-    from corral.guests.replicas.points import Point
+    from corral.snapshots.replicas.points import Point
 
 PERIOD: Final = Period(click.IntRange(EVERY_MIN, EVERY_MAX), plausible=300)
 
@@ -56,13 +56,13 @@ def _importing() -> Iterator[None]:
 
 def normalized(target: str) -> str:
     with _importing():
-        from corral.guests.replicas import sender
+        from corral.snapshots.replicas import sender
     return sender.normalized(target)
 
 
 def points_at(path: str) -> "list[list[Point]] | None":
     with suppress(ModuleNotFoundError):
-        from corral.guests.replicas import points
+        from corral.snapshots.replicas import points
 
         return points.find(Path(path))
     return None
@@ -70,7 +70,7 @@ def points_at(path: str) -> "list[list[Point]] | None":
 
 def _last_points(path: str) -> "list[Point]":
     with _importing():
-        from corral.guests.replicas import points
+        from corral.snapshots.replicas import points
     if not (found := points.find(Path(path))):
         raise ClusterError(f"{path} has no point; `corral snapshot list DIRECTORY/` shows those of a target")
     return [each[-1] for each in found]
@@ -102,7 +102,7 @@ def send(
 
     Only the changes since the last copy travel. The same command continues an interrupted transfer."""
     with _importing():
-        from corral.guests.replicas.sender import Sender
+        from corral.snapshots.replicas.sender import Sender
     if every and "/" not in subject:
         raise click.UsageError("--every is for a directory; for a guest, use `corral snapshot schedule --send`")
     target = normalized(destination)
@@ -123,8 +123,8 @@ def receive(directory: Path) -> None:
 
     As the forced command of a key in authorized_keys, it lets that key add points, and nothing else."""
     with _importing():
-        from corral.guests.replicas.link import Link
-        from corral.guests.replicas.receiver import serve
+        from corral.snapshots.replicas.link import Link
+        from corral.snapshots.replicas.receiver import serve
     if not all(stat.S_IFMT(os.fstat(each).st_mode) in (stat.S_IFIFO, stat.S_IFSOCK) for each in (0, 1)):
         raise click.UsageError("`corral snapshot send` starts this command; it cannot use a terminal or a file")
     sys.exit(not serve(directory, Link(0, 1)))
@@ -142,8 +142,8 @@ def verify(socket: str, subject: str, destination: str | None, *, name: str, as_
     On the receiver, give only the PATH of a point, of a subject or of the whole directory. That compares the point, or
     each last point, with the hashes that came with it."""
     with _importing():
-        from corral.guests.replicas.content import seldom
-        from corral.guests.replicas.sender import Sender
+        from corral.snapshots.replicas.content import seldom
+        from corral.snapshots.replicas.sender import Sender
     intact, damaged = [], {}
     if destination is not None:
         with _recording_errors(socket, subject, target := normalized(destination)) as found:
@@ -174,7 +174,7 @@ def recover(point: str, *, to: str, new: str | None, uri: str, quick: bool, trus
 
     POINT is the path of a point, or that of a subject for its last point. A point of a directory gives only files."""
     with _importing():
-        from corral.guests.replicas.recovery import Order, Recovery
+        from corral.snapshots.replicas.recovery import Order, Recovery
     if new is not None:
         identity.check_name(new)
     found, *others = _last_points(point)

@@ -11,8 +11,8 @@ import click
 
 from corral.base.errors import ClusterError
 from corral.cli.operations import working_mounts
-from corral.guests.snapshots import directories
-from corral.guests.snapshots.subject import GUEST, Subject, summaries
+from corral.snapshots import directories
+from corral.snapshots.subject import GUEST, Subject, summaries
 
 OF_USER: Final = (
     "snapshots need a cluster that root has started, and an ordinary user has started this one; start another one "

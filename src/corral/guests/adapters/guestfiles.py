@@ -1,0 +1,259 @@
+"""The files of a guest for a snapshot, and their places after a restore. These functions block.
+
+The path of an item has the name of its datastore and the path within that. So it is the same on all hosts, whatever
+links and bind mounts lead to the file.
+
+SNAP-3  A restore replaces no file that the guest only reads, or that another protected guest uses.
+"""
+
+import fcntl
+import os
+import re
+import struct
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from contextlib import suppress
+from pathlib import Path, PurePath
+from typing import Final, final
+from xml.etree.ElementTree import fromstring, tostring
+
+from msgspec.structs import replace
+
+from corral import ClusterError
+from corral.guests import hook
+from corral.guests.adapters import images
+from corral.guests.pure.records import Definition
+from corral.snapshots import definition as definitions
+from corral.snapshots import identity, qcow2
+from corral.snapshots.definition import TPM, TPM_STATE
+from corral.snapshots.draft import Source
+from corral.snapshots.manifest import Item, Manifest
+from corral.snapshots.subject import Subject, opened
+
+LINKS_MAX: Final = 40
+MARK: Final = re.compile(r"\.\d{8}-\d{6}-[0-9a-f]{4}-\d+")  # An earlier restore or move has added this to a name.
+FLOCK: Final = struct.Struct("hhqqi4x")
+
+
+def marked(path: PurePath, mark: str, index: int) -> PurePath:
+    """Returns another name for a file whose path is taken, such as web.MARK-0.qcow2 for web.qcow2. `mark` is the id of
+    a restore or a move, and replaces that of an earlier one."""
+    plain = PurePath(MARK.sub("", path.name))
+    return path.with_name(f"{plain.stem[:50]}.{mark}-{index}{plain.suffix[:8]}")
+
+
+def _names_of(given: str) -> tuple[str, str]:
+    """Returns the target of the link `given` and that link, or (`given`, "") if it is no link. These become
+    `Item.named` and `Item.link`. Links among the parent directories stay, because they may differ between the hosts."""
+    path = given
+    for _ in range(LINKS_MAX):
+        if not os.path.islink(path):
+            break
+        path = os.path.join(os.path.dirname(path), os.readlink(path))
+    return path, given * (path != given)
+
+
+def _trusted_path(path: str) -> str:
+    """Returns the real path of a file. Raises ClusterError for a user's link, which could lead to any other file."""
+    place = Path(path)
+    for _ in range(LINKS_MAX):
+        if (link := next((each for each in (*reversed(place.parents), place) if each.is_symlink()), None)) is None:
+            break
+        if link.lstat().st_uid != os.geteuid():
+            raise ClusterError(f"the link {link} does not belong to root; check it, and use `chown -h root`")
+        place = link.parent / link.readlink() / place.relative_to(link)
+    return os.path.normpath(place)
+
+
+def _tpm_states(definition: Definition) -> list[str]:
+    paths = (each.path for each in definitions.files(definition.xml) if each.role == TPM)
+    return [f"{TPM_STATE}/{definition.uuid}" if each == TPM_STATE else each for each in paths]
+
+
+def _tpm_files(definition: Definition) -> Iterator[str]:
+    for state in map(Path, _tpm_states(definition)):
+        yield from (str(it) for it in (state, *sorted(state.rglob("*"))) if it.is_file() and it.name != ".lock")
+
+
+def _files(definition: Definition) -> Iterator[tuple[str, bool, bool]]:
+    """Yields (path, is_written, is_qcow2) for each file that the guest needs, except backing files and media."""
+    for file in definitions.files(definition.xml):
+        if file.role == "NVRAM":
+            yield from [(file.path, True, False)] * os.path.isfile(file.path)
+        elif not file.is_medium and file.role not in (TPM, "shared directory"):
+            yield file.path, file.path in definition.disks.values(), file.is_qcow2
+    yield from ((path, True, False) for path in _tpm_files(definition))
+
+
+@final
+class GuestFiles:
+    """`datastores` maps each mount point, also that of a bind mount, to its datastore. The methods raise ClusterError
+    and OSError."""
+
+    def __init__(self, subject: Subject, datastores: Mapping[str, str]) -> None:
+        self._subject: Final = subject
+        self._roots: Final = {
+            place: datastores[place] + root for place, (_, root) in hook.mount_table().items() if place in datastores
+        }
+
+    def item_path(self, path: str) -> str:
+        """Converts a path on this host to DATASTORE/PATH, after following its links. Returns "" outside datastores."""
+        return self.below_mount(os.path.realpath(path))
+
+    def below_mount(self, real: str) -> str:
+        """Returns the result of `item_path` for a path without links."""
+        place = max((each for each in self._roots if hook.is_below(real, each)), default="")
+        return place and os.path.normpath(self._roots[place] + real.removeprefix(place))
+
+    def sources(self, definition: Definition, *, skips_missing: bool = False) -> list[Source]:
+        """Returns the files for a snapshot, beginning with the first disk. With `skips_missing`, files may be missing
+        or damaged."""
+        for target in definition.disks:
+            if (kind := definitions.format_of(definition.xml, target)) not in ("raw", "qcow2", ""):
+                raise ClusterError(f"its disk {target} has the format {kind}; only raw and qcow2 can have snapshots")
+        found: dict[str, Source] = {}
+        for path, is_written, is_qcow2 in _files(definition):
+            for _ in range(images.CHAIN_MAX):
+                if not path or (skips_missing and not os.path.exists(path)):
+                    break
+                if not (key := self.below_mount(_trusted_path(path))):
+                    raise ClusterError(f"{path} is not on a datastore that is mounted here")
+                if is_written and PurePath(key).parts[1:2] in ((hook.DIRECTORY,), (hook.SNAPSHOTS,)):
+                    raise ClusterError(f"{path} belongs to corral, and can be no disk of a guest")
+                if is_qcow2 and not skips_missing and qcow2.has_data_file(path):
+                    raise ClusterError(f"{path} keeps its data in another file, which a snapshot would lack")
+                below = qcow2.backing_file(path) if is_qcow2 else ""
+                below *= not skips_missing or os.path.isfile(below)
+                is_written = is_written or (key in found and found[key].is_written)
+                backing = below and self.item_path(below)
+                found[key] = Source(key, key.partition("/")[0], is_written, backing, *_names_of(path))
+                path, is_written, is_qcow2 = below, False, bool(below) and not qcow2.has_raw_backing(path)
+            else:
+                raise ClusterError(f"the chain of backing files of {path} has no end")
+        if not skips_missing:
+            self._require_same_chains(definition, found)
+        return list(found.values())
+
+    def _require_same_chains(self, known: Definition, sources: Mapping[str, Source]) -> None:
+        """Raises ClusterError if a <backingStore> overrides the header of an image, because corral follows headers."""
+        for layer in fromstring(known.xml).iterfind("devices//source[@file]/..[backingStore]"):
+            found = (*layer.iterfind("source"), *layer.iterfind("backingStore/source[@file]"))
+            image, *below = (self.item_path(each.attrib["file"]) for each in found)
+            if image in sources and sources[image].backing != "".join(below):
+                raise ClusterError(
+                    f"its definition and the header of {sources[image].named} name different backing files; stop it, "
+                    "and correct the header with `qemu-img rebase -u`"
+                )
+
+    def tpm_sources(self, definition: Definition) -> list[Source]:
+        keys = {self.below_mount(_trusted_path(path)): path for path in _tpm_files(definition)}
+        return [Source(key, key.partition("/")[0], True, "", *_names_of(path)) for key, path in keys.items() if key]
+
+    def used_by(self, others: Iterable[Definition]) -> set[str]:
+        paths = {path for each in others for path in (*each.backing, *(it.path for it in definitions.files(each.xml)))}
+        return set(map(self.item_path, paths))
+
+    def _items_of(self, manifest: Manifest) -> dict[str, Item]:
+        """Returns the files of a snapshot by their paths. Raises ClusterError if it lacks a disk or a backing file, or
+        if the path by which the guest writes one of them now leads elsewhere."""
+        assert manifest.definition is not None
+        items = {item.path: item for item in manifest.items}
+        needed = {each: self.item_path(each) for each in manifest.definition.disks.values()}
+        for name, key in (needed | {each.backing: each.backing for each in items.values() if each.backing}).items():
+            if key not in items:
+                raise ClusterError(f"the snapshot lacks {name}, or a link to that file has changed")
+        for item in (each for each in manifest.items if each.is_written and each.named):
+            if self.item_path(item.named) != item.path:  # The guest would keep its present TPM, or get a new one.
+                raise ClusterError(
+                    f"{item.named} has moved by hand since the snapshot; let that path lead to "
+                    f"{self._subject.original(item.path)} again"
+                )
+        return items
+
+    def second_guest(self, manifest: Manifest, name: str, uuid: str) -> tuple[Manifest, dict[str, str]]:
+        """Returns a manifest with the definition and the directories of a new guest, and the new path of each item.
+        Each file lies beside its original, and so does the directory with the state of the TPM."""
+        old, items, prefix = manifest.definition, self._items_of(manifest), re.sub(r"[^\w-]", "_", name)[:20]
+        assert old is not None
+
+        def beside(path: str) -> str:
+            return str(PurePath(path).with_name(f"{prefix}.{uuid[:8]}.{PurePath(path).name}"))
+
+        def new_state(path: str) -> str:
+            return f"{TPM_STATE}/{uuid}" if path == f"{TPM_STATE}/{old.uuid}" else beside(path)
+
+        states = {self.item_path(each): self.item_path(new_state(each)) for each in _tpm_states(old)}
+        if "" in {*states, *states.values()}:
+            raise ClusterError("the state of its TPM would be on no datastore")
+
+        def in_new_state(path: str) -> str:
+            return next((new + path.removeprefix(it) for it, new in states.items() if hook.is_below(path, it)), "")
+
+        places = {path: in_new_state(path) or beside(path) for path in items}
+        moved, media = new_names(manifest, places), {each.path for each in definitions.files(old.xml) if each.is_medium}
+        root = definitions.renamed(old.xml, lambda path: moved.get(self.item_path(path), path))
+        for element in root.iterfind("devices/tpm/backend/source[@path]"):
+            element.set("path", new_state(element.attrib["path"]))
+        identity.renew(root, name, uuid)
+        new = definitions.parse(tostring(root, "unicode"))
+        for file in {*definitions.files(new.xml)} & {*definitions.files(old.xml)}:
+            if file.path not in {*media, TPM_STATE}:  # SNAP-3
+                raise ClusterError(f"the snapshot lacks its {file.role}, so both guests would use {file.path}")
+        directories = {in_new_state(path) or path: owner for path, owner in manifest.directories.items()}
+        return replace(manifest, definition=new, directories=directories), places
+
+    def new_places(
+        self, manifest: Manifest, present: Collection[Source], others: Iterable[Definition], mark: str
+    ) -> dict[str, str]:
+        """Maps the path of each item that must be restored to its new path. The guest has the files `present` now. A
+        file that must not be replaced gets a neighbour with `mark` in its name (SNAP-3)."""
+        items, places = self._items_of(manifest), dict[str, str]()
+        replaceable, foreign = {each.path for each in present if each.is_written}, self.used_by(others)
+
+        def is_unchanged(item: Item) -> bool:
+            with suppress(FileNotFoundError):
+                status = self._subject.original(item.path).stat()
+                is_same = (status.st_size, status.st_mtime_ns) == (item.size, item.mtime_ns)
+                return is_same and not item.is_written and (not item.backing or is_unchanged(items[item.backing]))
+            return False
+
+        def is_missing(item: Item) -> bool:
+            try:
+                self._subject.original(item.path).lstat()
+            except FileNotFoundError:
+                return True
+            return False
+
+        for index, item in enumerate(each for each in items.values() if not is_unchanged(each)):
+            path, is_free = PurePath(item.path), (item.is_written and item.path in replaceable) or is_missing(item)
+            places[item.path] = str(path if is_free and item.path not in foreign else marked(path, mark, index))
+        return places
+
+    def is_locked(self, path: str) -> bool:
+        """Returns whether a QEMU on any host has this image open."""
+        with suppress(FileNotFoundError), self._subject.pinned(path) as place, opened(place) as image:
+            holder = fcntl.fcntl(image, fcntl.F_OFD_GETLK, FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0))
+            return bool(FLOCK.unpack(holder)[0] != fcntl.F_UNLCK)
+        return False
+
+    def require_unlocked(self, paths: Iterable[str]) -> None:
+        for path in filter(self.is_locked, paths):
+            raise ClusterError(f"a program uses {self._subject.original(path)}; `corral gfs openers` names it")
+
+    def restored(self, manifest: Manifest, moved: Mapping[str, str], name: str) -> Definition:
+        """Returns the definition of the guest after a restore. `moved` is the result of `new_names`, and `name` the
+        present name of the guest. Checkpoints are dropped, because their bitmaps no longer match the last backup."""
+        old = manifest.definition
+        assert old is not None
+        root = definitions.renamed(old.xml, lambda path: moved.get(self.item_path(path), path))
+        for element in root.iterfind("name"):
+            element.text = name
+        is_same = not moved and name == old.name
+        new = definitions.parse(old.xml if is_same else tostring(root, "unicode"))
+        snapshots = b"" if not is_same else definitions.pack(replace(definitions.unpack(old.snapshots), checkpoints={}))
+        return replace(new, snapshots=snapshots, lacks_snapshots=bool(snapshots), backups=old.backups)
+
+
+def new_names(manifest: Manifest, places: Mapping[str, str]) -> dict[str, str]:
+    """Maps the `Item.path` of each file that is restored under another name to its new path in the guest's XML."""
+    moved = (item for item in manifest.items if places.get(item.path, item.path) != item.path)
+    return {it.path: os.path.join(os.path.dirname(it.named), os.path.basename(places[it.path])) for it in moved}

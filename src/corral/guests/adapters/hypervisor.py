@@ -1,0 +1,476 @@
+"""The libvirt of this host, through libvirt-python. Each call raises ClusterError with the message of libvirt."""
+
+import os
+import site
+import sys
+import threading
+import time
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager, suppress
+from functools import cache
+from pathlib import Path
+from typing import Any, Final, final
+from xml.sax.saxutils import quoteattr
+
+from msgspec.structs import replace
+
+from corral import ClusterError
+from corral.guests.adapters import tpm
+from corral.guests.adapters.qemu import QEMU_STATE, status_of
+from corral.guests.adapters.threads import Threads
+from corral.guests.hook import PREFIX, TEST_NAME, TEST_REFUSAL
+from corral.guests.pure.records import Copy, Definition, Domain, End, Host
+from corral.snapshots import definition, qcow2
+from corral.snapshots.definition import Needs, Snapshots
+
+QEMU_CONFIG: Final = Path("/etc/libvirt/qemu")
+QEMU_DATA: Final = Path("/var/lib/libvirt/qemu")
+LAST_XML: Final = Path("/run/corral-guests/last")  # The hook keeps the XML with which each QEMU has ended here.
+TEST_XML: Final = f"<domain type='qemu'><name>{TEST_NAME}</name><memory>4096</memory><os><type>hvm</type></os></domain>"
+# These tables have the numbers of virDomainShutoffReason and virDomainEventStoppedDetailType.
+REASONS: Final = {1: End.STOPPED, 2: End.STOPPED, 3: End.CRASHED, 4: End.MIGRATED, 5: End.STOPPED, 6: End.FAILED}
+REASONS.update({7: End.STOPPED, 8: End.CRASHED})
+DETAILS: Final = {0: End.STOPPED, 1: End.STOPPED, 2: End.CRASHED, 3: End.MIGRATED, 4: End.STOPPED, 5: End.CRASHED}
+DETAILS.update({6: End.STOPPED})
+NOT_UP: Final = (0, 2, 11, 12, 13)  # A paused guest with one of these reasons starts or migrates.
+# A guest stays in these pairs of virDomainState and reason until an operator acts.
+PAUSES: Final = {
+    (3, 0): "QEMU has paused it for a cause that only its log shows",
+    (3, 6): "its own watchdog has paused it",
+    (3, 10): "its operating system has crashed",
+    (3, 13): "its post-copy migration has failed",
+    (3, 14): "an operation of libvirt has failed to continue it",
+    (6, 1): "its operating system has crashed",
+}
+KEEP_TPM: Final = 1 << 6  # A libvirt before 8.9 refuses this flag, and so keeps the definition.
+DISK_ERRORS: Final = {1: "a request of its disk {} has failed", 2: "there is no space for its disk {}"}
+MIGRATES_VIRTIOFS: Final = 10_005_000  # From this version on, only libvirt knows whether a shared directory migrates.
+JOB_S: Final = 1800  # A migration or a merge is aborted after this time.
+
+_to_look: Final = Threads(1)
+_to_act: Final = Threads(8)
+# Each of these may wait for a QEMU or for another host, and must not delay a restart.
+_to_check: Final = Threads(1)
+_to_resume: Final = Threads(2)
+_to_reach: Final = Threads(4)
+
+
+def load_libvirt() -> Any:
+    """Imports libvirt-python. An environment of the system's Python also finds the package of the distribution."""
+    sys.path += site.getsitepackages([sys.base_prefix])
+    try:
+        import libvirt
+    except ImportError:
+        raise ClusterError(
+            "libvirt-python is missing; install the package python3-libvirt, or run: pip install 'corral[libvirt]'"
+        ) from None
+    return libvirt
+
+
+def _stamp(path: Path | str) -> tuple[int, int] | None:
+    try:  # Each step calls this six times for each guest, and `suppress` would double its time.
+        status = os.stat(path)
+    except FileNotFoundError:
+        return None
+    return status.st_ino, status.st_mtime_ns
+
+
+@final
+class Hypervisor:
+    """A connection to libvirt. `changed(uuid, end)` is called in another thread when a guest has ended, and with an
+    `end` of None when it has started or resumed.
+
+    A migration sends at most `bandwidth` bytes a second, unless that is 0. It uses the connection to the other libvirt,
+    and so has its encryption. With `is_direct`, the two QEMUs connect to each other instead."""
+
+    def __init__(
+        self, uri: str, changed: Callable[[str, End | None], object], bandwidth: int = 0, *, is_direct: bool = False
+    ) -> None:
+        self._bandwidth: Final = bandwidth
+        self._is_direct: Final = is_direct
+        self._signalled: Final[set[str]] = set()  # The QEMUs of these guests have got a signal such as SIGTERM.
+        self.libvirt: Final = load_libvirt()
+        self._uri: Final = uri
+        self._changed: Final = changed
+        self._connection: Any = None
+        self._has_hook = False
+        self._memory: dict[tuple[str, int], int] = {}
+        self._definitions: dict[str, tuple[object, Copy]] = {}
+        self.libvirt.registerErrorHandler(lambda *_: None, None)
+        self.libvirt.virEventRegisterDefaultImpl()
+        threading.Thread(target=self._take_events, daemon=True).start()
+
+    def _take_events(self) -> None:
+        while True:
+            self.libvirt.virEventRunDefaultImpl()
+
+    def _event(self, _connection: Any, domain: Any, event: int, detail: int, _nothing: None) -> None:
+        libvirt, uuid = self.libvirt, domain.UUIDString()
+        if (event, detail) == (libvirt.VIR_DOMAIN_EVENT_SHUTDOWN, libvirt.VIR_DOMAIN_EVENT_SHUTDOWN_HOST):
+            self._signalled.add(uuid)
+        elif event == libvirt.VIR_DOMAIN_EVENT_STOPPED:
+            is_killed = detail == libvirt.VIR_DOMAIN_EVENT_STOPPED_SHUTDOWN and uuid in self._signalled
+            self._changed(uuid, End.CRASHED if is_killed else DETAILS.get(detail, End.UNKNOWN))
+        elif event in (libvirt.VIR_DOMAIN_EVENT_STARTED, libvirt.VIR_DOMAIN_EVENT_RESUMED):
+            self._signalled.discard(uuid)
+            self._changed(uuid, None)
+
+    def stamp(self) -> object:
+        """Returns a value that changes when libvirt stores the state of any guest. Callers poll this value, because
+        libvirt sends no event for a snapshot."""
+        return _stamp(QEMU_STATE), _stamp(QEMU_CONFIG)
+
+    def is_defined(self, name: str) -> bool:
+        """Returns whether a guest has a stored definition. This also works while libvirt waits for its hook."""
+        return (QEMU_CONFIG / f"{name}.xml").exists()
+
+    @staticmethod
+    def last_run(name: str) -> Definition | None:
+        """Returns the running definition with which a guest's QEMU has ended, if the hook has kept it. This needs no
+        answer from libvirt, and also works for a transient guest that libvirt has forgotten."""
+        with suppress(OSError, ClusterError):  # The file is empty until QEMU has ended.
+            return definition.parse((LAST_XML / f"{name}.xml").read_text("utf-8", "replace"))
+        return None
+
+    @staticmethod
+    def forget_last_run(name: str) -> None:
+        """Removes the kept XML before a new start, because a security module may forbid the hook to replace it."""
+        (LAST_XML / f"{name}.xml").unlink(missing_ok=True)
+
+    @staticmethod
+    def prune_last_runs(kept: Collection[str]) -> None:
+        """Removes the kept XML of each ended guest whose name is not in `kept`."""
+        with suppress(OSError):
+            for file in os.listdir(LAST_XML):
+                if file.removesuffix(".xml") not in kept and (LAST_XML / file).stat().st_size:
+                    (LAST_XML / file).unlink()
+
+    @contextmanager
+    def _connected(self) -> Iterator[Any]:
+        if self._connection is None:
+            raise ClusterError("libvirt is not connected")
+        try:
+            yield self._connection
+        except self.libvirt.libvirtError as error:
+            _, is_refusal, reason = str(error).partition(
+                f" status 1: {PREFIX}"
+            )  # libvirt adds the command of the hook.
+            raise ClusterError((reason if is_refusal else f"libvirt reports: {error}").strip()) from None
+
+    @contextmanager
+    def domain(self, uuid: str) -> Iterator[Any]:
+        """Gives blocking code a guest of libvirt-python. It has a connection of its own, because libvirt serves only
+        five calls of one at a time, and a guest agent may be slow."""
+        with self._connected(), closing(self.libvirt.open(self._uri)) as connection:
+            yield connection.lookupByUUIDString(uuid)
+
+    def _connect(self) -> None:
+        if self._connection is not None and not self._connection.isAlive():
+            with suppress(self.libvirt.libvirtError):
+                self._connection.domainEventDeregister(self._event)
+            self._connection = None
+        if self._connection is None:
+            try:
+                connection = self.libvirt.open(self._uri)
+                connection.domainEventRegister(self._event, None)
+            except self.libvirt.libvirtError as error:
+                raise ClusterError(f"libvirt cannot be reached: {error}") from None
+            self._connection, self._has_hook = connection, False
+
+    @_to_look
+    def domains(self) -> dict[str, Domain]:
+        """Returns all guests of this host. It connects to libvirt if necessary."""
+        self._connect()
+        found, memory = {}, {}
+        with self._connected() as connection:
+            for domain, values in connection.getAllDomainStats(self.libvirt.VIR_DOMAIN_STATS_STATE):
+                uuid, state, reason = domain.UUIDString(), values["state.state"], values["state.reason"]
+                if state == self.libvirt.VIR_DOMAIN_SHUTOFF:
+                    is_killed = reason == self.libvirt.VIR_DOMAIN_SHUTOFF_SHUTDOWN and uuid in self._signalled
+                    found[uuid] = Domain(domain.name(), End.CRASHED if is_killed else REASONS.get(reason, End.UNKNOWN))
+                    continue
+                with suppress(self.libvirt.libvirtError):  # A transient guest may be gone already.
+                    memory[uuid, domain.ID()] = self._memory.get((uuid, domain.ID())) or domain.maxMemory() << 10
+                is_up = state != self.libvirt.VIR_DOMAIN_PAUSED or reason not in NOT_UP
+                is_up &= state != self.libvirt.VIR_DOMAIN_SHUTDOWN  # The source of a migration ends in this way too.
+                size, pause = memory.get((uuid, domain.ID()), 0), PAUSES.get((state, reason), "")
+                found[uuid] = Domain(domain.name(), None, is_up, size, self._has_io_error(state, reason), pause)
+        self._memory = memory
+        self._definitions = {uuid: each for uuid, each in self._definitions.items() if uuid in found}
+        self._signalled.intersection_update(found)
+        return found
+
+    def _has_io_error(self, state: int, reason: int) -> bool:
+        return (state, reason) == (self.libvirt.VIR_DOMAIN_PAUSED, self.libvirt.VIR_DOMAIN_PAUSED_IOERROR)
+
+    @_to_look
+    def check_hook(self) -> None:
+        """Raises ClusterError unless libvirt runs the hook, and the hook can connect to the service. libvirt looks for
+        hooks only when it starts or reloads."""
+        if not self._has_hook:
+            with self._connected() as connection:
+                try:
+                    connection.createXML(TEST_XML, self.libvirt.VIR_DOMAIN_START_PAUSED).destroy()
+                except self.libvirt.libvirtError as error:
+                    if TEST_REFUSAL not in str(error):
+                        raise
+                    self._has_hook = True
+        if not self._has_hook:
+            raise ClusterError("libvirt does not run the hook of corral; restart libvirtd or virtqemud")
+
+    @_to_look
+    def copies(self, names: Mapping[str, str]) -> dict[str, Copy]:
+        """Returns the definitions and snapshots of guests by UUID. `names` maps each UUID to the guest's name. A guest
+        that libvirt cannot report is left out."""
+        files = [(f"{each}/", ".xml") for each in (QEMU_STATE, QEMU_CONFIG, QEMU_CONFIG / "autostart")]
+        files += [(f"{QEMU_DATA}/save/", ".save"), (f"{QEMU_DATA}/snapshot/", ""), (f"{QEMU_DATA}/checkpoint/", "")]
+        for uuid, name in names.items():
+            stamp = [_stamp(directory + name + ending) for directory, ending in files]
+            if uuid not in self._definitions or self._definitions[uuid][0] != stamp:
+                self._definitions.pop(uuid, None)
+                with suppress(ClusterError), self._connected() as connection:
+                    copy = self._copy_of(connection.lookupByUUIDString(uuid))
+                    # A guest that starts or ends is active without a status file, and has the stamp of a stopped one.
+                    is_passing = copy.live and stamp[0] is None
+                    self._definitions[uuid] = None if is_passing else stamp, copy
+        return {uuid: self._definitions[uuid][1] for uuid in names if uuid in self._definitions}
+
+    def _copy_of(self, domain: Any) -> Copy:
+        """Reads the definitions, snapshots and backup files of a guest. It also disables the guest's autostart, because
+        libvirt would otherwise start a guest that should stay off."""
+        libvirt, secure = self.libvirt, self.libvirt.VIR_DOMAIN_XML_SECURE
+        live = definition.parse(domain.XMLDesc(secure)) if domain.isActive() else None
+        if live and definition.has_cpu_of_host(live.xml):
+            with suppress(libvirt.libvirtError):
+                capabilities = domain.connect().getDomainCapabilities(*definition.needs(live.xml).machine)
+                live = replace(live, cpu=definition.cpu_of_host(capabilities))
+        stored = None
+        if domain.isPersistent():
+            stored = definition.parse(domain.XMLDesc(secure | libvirt.VIR_DOMAIN_XML_INACTIVE))
+            stored = replace(stored, is_saved=not live and bool(domain.hasManagedSaveImage()))
+            if domain.autostart():
+                domain.setAutostart(0)
+        backups: tuple[str, ...] = ()
+        if live and b"<domainbackup" in status_of(live.name):  # libvirt would log an error for each other guest.
+            with suppress(libvirt.libvirtError):  # The backup may have just ended.
+                backups = definition.backup_files(domain.backupGetXMLDesc())
+        snapshots = domain.listAllSnapshots(libvirt.VIR_DOMAIN_SNAPSHOT_LIST_TOPOLOGICAL)
+        checkpoints = domain.listAllCheckpoints(libvirt.VIR_DOMAIN_CHECKPOINT_LIST_TOPOLOGICAL)
+        found = Snapshots(
+            {each.getName(): each.getXMLDesc(libvirt.VIR_DOMAIN_SNAPSHOT_XML_SECURE) for each in snapshots},
+            {each.getName(): each.getXMLDesc(libvirt.VIR_DOMAIN_CHECKPOINT_XML_SECURE) for each in checkpoints},
+            next((each.getName() for each in snapshots if each.isCurrent()), ""),
+        )
+        return Copy(live, stored, definition.pack(found), backups)
+
+    # -- the checks
+
+    @_to_check
+    def lacks(self, definitions: Sequence[Definition]) -> dict[str, tuple[list[str], str]]:
+        """Returns two results for each guest, by UUID: the reasons why this host could not start the guest, and the
+        reason why the guest could not migrate here. libvirt is asked only once for guests with the same needs."""
+        libvirt, interfaces = self.libvirt, set(os.listdir("/sys/class/net"))
+
+        @cache
+        def refusal(function: str, *arguments: object) -> str:
+            try:
+                getattr(connection, function)(*arguments)
+            except libvirt.libvirtError as error:
+                return f"libvirt reports: {error}"
+            return ""
+
+        @cache
+        def present(kind: str) -> set[str]:
+            # virtqemud passes these calls to other daemons. After their restart, only a new connection reaches them.
+            with closing(libvirt.open(self._uri)) as fresh:
+                if kind == "secret":
+                    return {name for each in fresh.listAllSecrets() for name in (each.UUIDString(), each.usageID())}
+                return set(fresh.listNetworks() if kind == "network" else fresh.listNWFilters())
+
+        def of_cpu(needs: Needs, cpu: str) -> str:
+            return cpu and refusal(
+                "compareHypervisorCPU", *needs.machine, cpu, libvirt.VIR_CONNECT_COMPARE_CPU_FAIL_INCOMPATIBLE
+            )
+
+        def reasons(guest: Definition) -> tuple[list[str], str]:
+            needs = definition.needs(guest.xml)
+            found = [f"its network {name} is missing" for name in sorted(needs.interfaces - interfaces)]
+            for kind, names in (("network", needs.networks), ("filter", needs.filters), ("secret", needs.secrets)):
+                try:
+                    found += [f"its {kind} {name} is missing" for name in sorted(names and names - present(kind))]
+                except libvirt.libvirtError as error:  # The driver for that kind may not run.
+                    found.append(f"libvirt reports: {error}")
+            if needs.firmware and not os.path.exists(needs.firmware):
+                found.append(f"its firmware {needs.firmware} is missing")
+            found += filter(None, [refusal("getDomainCapabilities", *needs.machine) or of_cpu(needs, needs.cpu)])
+            return found, "" if found else of_cpu(needs, guest.cpu)
+
+        with self._connected() as connection:
+            return {each.uuid: reasons(each) for each in definitions}
+
+    @_to_check
+    def migration_obstacles(self, running: Sequence[Definition]) -> dict[str, str]:
+        """Returns for each running guest, by UUID, the reason why its CPU or one of its devices cannot migrate, or
+        ""."""
+        with self._connected() as connection:
+            versions = connection.getLibVersion(), connection.getVersion()
+        is_new = versions[0] >= MIGRATES_VIRTIOFS
+        return {
+            each.uuid: tpm.obstacle(each, *versions)
+            or definition.migration_obstacle(each.xml, can_migrate_virtiofs=is_new)
+            for each in running
+        }
+
+    @_to_reach
+    def reach(self, uri: str) -> None:
+        """Raises ClusterError unless this host can connect to another libvirt."""
+        with self._connected():
+            self.libvirt.open(uri).close()
+
+    # -- the actions
+
+    @_to_act
+    def define(self, xml: str) -> None:
+        with self._connected() as connection:
+            connection.defineXML(xml)
+
+    @_to_act
+    def undefine(self, uuid: str, seen: Copy) -> None:
+        """Removes a guest that belongs to another host from this libvirt, unless it has changed since `seen`. It keeps
+        all files: the NVRAM, the state of the TPM, and the data of snapshots and checkpoints."""
+        libvirt = self.libvirt
+        flags = libvirt.VIR_DOMAIN_UNDEFINE_MANAGED_SAVE | libvirt.VIR_DOMAIN_UNDEFINE_KEEP_NVRAM
+        with self._connected() as connection:
+            domain = connection.lookupByUUIDString(uuid)
+            if self._copy_of(domain) != seen:
+                raise ClusterError("it has just been changed")
+            xml = domain.XMLDesc()
+            flags |= KEEP_TPM * ("<tpm" in xml and "persistent_state='yes'" not in xml)
+            flags |= libvirt.VIR_DOMAIN_UNDEFINE_SNAPSHOTS_METADATA | libvirt.VIR_DOMAIN_UNDEFINE_CHECKPOINTS_METADATA
+            domain.undefineFlags(flags)
+
+    @_to_act
+    def define_snapshots(self, uuid: str, packed: bytes) -> None:
+        """Defines those snapshots and checkpoints in `packed` that this libvirt does not list for the guest. Only their
+        metadata is created, because their data is in the images already."""
+        libvirt, wanted = self.libvirt, definition.unpack(packed)
+        with self._connected() as connection:
+            domain = connection.lookupByUUIDString(uuid)
+            known = {each.getName() for each in domain.listAllSnapshots()}
+            for name in (each for each in wanted.snapshots if each not in known):
+                flags = libvirt.VIR_DOMAIN_SNAPSHOT_CREATE_CURRENT * (name == wanted.current)
+                domain.snapshotCreateXML(wanted.snapshots[name], flags | libvirt.VIR_DOMAIN_SNAPSHOT_CREATE_REDEFINE)
+            known = {each.getName() for each in domain.listAllCheckpoints()}
+            for name in (each for each in wanted.checkpoints if each not in known):
+                domain.checkpointCreateXML(wanted.checkpoints[name], libvirt.VIR_DOMAIN_CHECKPOINT_CREATE_REDEFINE)
+
+    @_to_act
+    def forget_snapshots(self, uuid: str, packed: bytes) -> None:
+        """Removes the metadata of these snapshots, because libvirt migrates no guest with snapshots. Their data stays
+        in the images."""
+        libvirt, names = self.libvirt, definition.unpack(packed).snapshots
+        with self._connected() as connection:
+            found = connection.lookupByUUIDString(uuid).listAllSnapshots(libvirt.VIR_DOMAIN_SNAPSHOT_LIST_TOPOLOGICAL)
+            for each in (each for each in reversed(found) if each.getName() in names):
+                each.delete(libvirt.VIR_DOMAIN_SNAPSHOT_DELETE_METADATA_ONLY)
+
+    @_to_act
+    def start(self, uuid: str, *, from_disk: bool) -> None:
+        """Starts a defined guest, and leaves a drive empty whose medium is missing. With `from_disk`, libvirt discards
+        the saved memory of the guest."""
+        libvirt = self.libvirt
+        with self._connected() as connection:
+            domain = connection.lookupByUUIDString(uuid)
+            for path, drive in definition.optional_media(domain.XMLDesc(libvirt.VIR_DOMAIN_XML_INACTIVE)).items():
+                if not os.path.exists(path):
+                    domain.updateDeviceFlags(drive, libvirt.VIR_DOMAIN_AFFECT_CONFIG)
+            domain.createWithFlags(libvirt.VIR_DOMAIN_START_FORCE_BOOT * from_disk)
+
+    @_to_resume
+    def retry_io(self, uuid: str) -> str:
+        """Continues a guest that is paused for an I/O error, so that QEMU repeats the request. It returns the error, or
+        "" if the guest is not paused for one."""
+        with self._connected() as connection:
+            domain = connection.lookupByUUIDString(uuid)
+            if not self._has_io_error(*domain.state()):
+                return ""
+            errors = [
+                DISK_ERRORS[code].format(disk) for disk, code in domain.diskErrors().items() if code in DISK_ERRORS
+            ]
+            domain.resume()
+        return min(errors, default="a request of a disk has failed")
+
+    @_to_act
+    def stop(self, uuid: str, *, force: bool) -> None:
+        """Succeeds also if the guest has ended meanwhile, as one does whose start is refused during this call."""
+        with self._connected() as connection:
+            try:
+                domain = connection.lookupByUUIDString(uuid)
+                (domain.destroy if force else domain.shutdown)()
+            except self.libvirt.libvirtError:
+                active = connection.listAllDomains(self.libvirt.VIR_CONNECT_LIST_DOMAINS_ACTIVE)
+                if any(each.UUIDString() == uuid for each in active):
+                    raise
+
+    @_to_act
+    def migrate(self, uuid: str, target: Host, seconds: float) -> None:
+        """Migrates a guest live, and aborts the migration after `seconds`."""
+        libvirt, parameters = self.libvirt, dict[str, object]()
+        flags = libvirt.VIR_MIGRATE_LIVE | libvirt.VIR_MIGRATE_PEER2PEER | libvirt.VIR_MIGRATE_PERSIST_DEST
+        flags |= libvirt.VIR_MIGRATE_AUTO_CONVERGE | libvirt.VIR_MIGRATE_TUNNELLED * (not self._is_direct)
+        flags |= libvirt.VIR_MIGRATE_UNSAFE  # The disks are on datastores, but libvirt may not know these as shared.
+        if self._is_direct:
+            parameters[libvirt.VIR_MIGRATE_PARAM_URI] = f"tcp://{target.address}"
+        if self._bandwidth:
+            parameters[libvirt.VIR_MIGRATE_PARAM_BANDWIDTH] = max(1, self._bandwidth >> 20)
+        with self._connected() as connection:
+            domain = connection.lookupByUUIDString(uuid)
+            tpm.release_lock(definition.parse(domain.XMLDesc()))
+            (limit := threading.Timer(seconds, domain.abortJob)).start()
+            try:
+                domain.migrateToURI3(target.uri, parameters, flags)
+            finally:
+                limit.cancel()
+
+    @_to_act
+    def snapshot(self, uuid: str, overlays: Mapping[str, str]) -> None:
+        """Creates an overlay for each disk, and lets the guest write there. `overlays` maps each target to the path.
+        The overlays get the owner and the mode of their images, because libvirt changes no owners on a datastore."""
+        libvirt = self.libvirt
+        flags = libvirt.VIR_DOMAIN_SNAPSHOT_CREATE_DISK_ONLY | libvirt.VIR_DOMAIN_SNAPSHOT_CREATE_NO_METADATA
+        flags |= libvirt.VIR_DOMAIN_SNAPSHOT_CREATE_ATOMIC | libvirt.VIR_DOMAIN_SNAPSHOT_CREATE_REUSE_EXT
+        with self._connected() as connection:
+            domain = connection.lookupByUUIDString(uuid)
+            xml, created = domain.XMLDesc(), set()
+            try:
+                for target, path in definition.parse(xml).disks.items():
+                    kind, size = definition.format_of(xml, target), domain.blockInfo(target)[0]
+                    qcow2.create_overlay(overlays[target], path, kind, size)
+                    created.add(overlays[target])
+                disks = (
+                    f"<disk name='{name}'><source file={quoteattr(path)}/></disk>" for name, path in overlays.items()
+                )
+                domain.snapshotCreateXML(f"<domainsnapshot><disks>{''.join(disks)}</disks></domainsnapshot>", flags)
+            except (ClusterError, OSError, libvirt.libvirtError):
+                for path in created - set(definition.parse(domain.XMLDesc()).disks.values()):
+                    Path(path).unlink(missing_ok=True)
+                raise
+
+    @_to_act
+    def merge(self, uuid: str, target: str, overlay: str) -> None:
+        """Copies an overlay into the image below it, lets the guest use that image again, and removes the overlay."""
+        libvirt, deadline = self.libvirt, time.monotonic() + JOB_S
+        with self._connected() as connection:
+            domain = connection.lookupByUUIDString(uuid)
+            flags = libvirt.VIR_DOMAIN_BLOCK_COMMIT_ACTIVE | libvirt.VIR_DOMAIN_BLOCK_COMMIT_SHALLOW
+            if domain.blockJobInfo(target).get("type") != libvirt.VIR_DOMAIN_BLOCK_JOB_TYPE_ACTIVE_COMMIT:
+                domain.blockCommit(target, None, None, 0, flags)  # Otherwise an earlier merge has lost its caller.
+            while not definition.is_ready(domain.XMLDesc(), target):
+                if not domain.blockJobInfo(target) or time.monotonic() > deadline:
+                    with suppress(libvirt.libvirtError):
+                        domain.blockJobAbort(target)
+                    raise ClusterError(f"the merge of {overlay} has failed or takes too long; the guest still uses it")
+                time.sleep(0.2)
+            domain.blockJobAbort(target, libvirt.VIR_DOMAIN_BLOCK_JOB_ABORT_PIVOT)
+            if overlay not in definition.parse(domain.XMLDesc()).disks.values():
+                os.unlink(overlay)

@@ -1,0 +1,264 @@
+"""Examines and creates the images of a guest. These functions block, because they read datastores.
+
+libvirt runs no hook for a snapshot or a block job, so a host may fail before it has recorded one. Both leave a trace in
+the files, and `doubt` and `late_overlay` look for that before a start (GUEST-4).
+"""
+
+import os
+from collections import defaultdict, deque
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from contextlib import suppress
+from functools import cache
+from itertools import islice
+from typing import Final
+
+from msgspec.structs import replace
+
+from corral.guests.hook import DIRECTORY, SNAPSHOTS, is_below
+from corral.guests.pure.records import Definition, Guest, Sighting
+from corral.snapshots import definition as definitions
+from corral.snapshots.qcow2 import backing_file, has_raw_backing
+
+CHAIN_MAX: Final = 100
+SEARCH_MAX: Final = 2000  # The search for an overlay looks at so many names on each datastore.
+SNAPSHOT_S: Final = 600  # An overlay is created at most this long before the last write to the disk below it.
+LAG_S: Final = 60  # The time of an overlay with data is at most this much older than that of the disk below it.
+SWITCH_S: Final = 10  # The time of a file, and libvirt's report of a snapshot, may each be some seconds behind.
+NEWER: Final = "the overlay {} may have newer data than its disk; remove it if it is not in use"
+
+
+def _chain(path: str) -> Iterator[str]:
+    for _ in range(CHAIN_MAX):
+        if not (below := backing_file(path)):
+            return
+        yield below
+        if has_raw_backing(path):
+            return
+        path = below
+
+
+def _durable_time(path: str, known: int = 0) -> int:
+    """Returns the modification time of a file. If the time differs from `known`, the file is synced, so that other
+    hosts see the same time after a failure of this host."""
+    if (changed := os.stat(path).st_mtime_ns) != known:
+        with open(path, "rb") as file:
+            os.fsync(file.fileno())
+    return changed
+
+
+def _datastore_of(path: str, places: Mapping[str, str]) -> str:
+    found = [place for place in places if is_below(path, place)]
+    return places[max(found)] if found else ""
+
+
+def likely_datastores(definition: Definition, places: Mapping[str, str]) -> frozenset[str]:
+    """Estimates which datastores a guest uses, from its record and its paths. It accesses no file, so it cannot
+    hang."""
+    named = (_datastore_of(each.path, places) for each in definitions.files(definition.xml))
+    return frozenset((*definition.datastores, *named))
+
+
+def examine(definition: Definition, places: Mapping[str, str], in_use: Collection[str]) -> Definition:
+    """Returns the definition with its datastores, its backing files, and the first obstacle to a restart. `places` maps
+    each mount point to its datastore, and `in_use` has the disks of the other protected guests."""
+    datastores, obstacles = set(), [definition.obstacle]
+    backing: dict[str, int] = {}
+    for file in definitions.files(definition.xml):
+        role, path, is_qcow2, is_medium = file
+        if is_medium and not os.path.exists(path):
+            continue
+        try:
+            if file.must_exist and _datastore_of(os.path.realpath(path), places):
+                os.stat(path)
+            below = list(_chain(path)) if is_qcow2 else []
+            backing |= {each: _durable_time(each) for each in below}
+        except OSError as error:
+            obstacles.append(f"its {role} cannot be read: {error.filename}: {error.strerror}")
+            below = []
+        for each in (path, *below):
+            if datastore := _datastore_of(os.path.realpath(each), places):
+                datastores |= {datastore, _datastore_of(each, places) or datastore}  # A link may lie on another one.
+            else:
+                obstacles.append(f"its {role} is not on a datastore: {each}")
+    backups = tuple(filter(os.path.exists, definition.backups))
+    definition = replace(definition, datastores=tuple(sorted(datastores)), backing=backing, backups=backups)
+    return replace(definition, obstacle=next(filter(None, obstacles), "") or doubt(definition, in_use))
+
+
+def misplaced(definition: Definition, places: Mapping[str, str]) -> str:
+    """Returns a sentence about a file of a guest that is not on a datastore on this host, or "". That happens if a link
+    or a bind mount is missing here. It looks only at directories, so it does not disturb a guest on another host."""
+    needed = [(each.role, each.path) for each in definitions.files(definition.xml) if not each.is_medium]
+    for role, path in (*needed, *(("backing file", each) for each in definition.backing)):
+        directory, name = os.path.split(path)
+        is_shared = _datastore_of(os.path.join(os.path.realpath(directory), name), places)
+        if not is_shared and not _datastore_of(os.path.realpath(path), places):
+            return f"its {role} is not on a datastore: {path}"
+    return ""
+
+
+def unshared_medium(xml: str, places: Mapping[str, str]) -> str:
+    """Returns a sentence about a medium of a running guest that another host could not open, or ""."""
+    for path in (each.path for each in definitions.files(xml) if each.is_medium):
+        if not os.path.exists(path) or not _datastore_of(os.path.realpath(path), places):
+            return f"its medium {path} is missing or not on a datastore; eject it with `virsh change-media --eject`"
+    return ""
+
+
+def look_suspicious(recorded: Iterable[Definition], in_use: Collection[str], earlier: dict[str, set[str]]) -> set[str]:
+    """Returns the UUIDs of the guests whose files should be examined again, because a file is missing or a disk has a
+    new overlay.
+
+    Opening a file may take its lock from another host. So `earlier` remembers for each disk the files in its directory
+    that were no overlays of it, and this function updates that cache. Such a file is opened again only if it has a name
+    that libvirt would give to an overlay."""
+
+    @cache
+    def others_in(directory: str) -> set[str]:
+        return {os.path.join(directory, name) for name in os.listdir(directory)}.difference(in_use)
+
+    @cache
+    def below(path: str) -> str:
+        found = backing_file(path) if os.path.isfile(path) else ""
+        return found and os.path.realpath(found)
+
+    def has_overlay(disk: str, backups: Collection[str]) -> bool:
+        directory, name = os.path.split(disk)
+        others, stem = others_in(directory), os.path.join(directory, name.partition(".")[0]) + "."
+        known = earlier.get(disk, set())
+        likely = (each for each in others if (each not in known or each.startswith(stem)) and each not in backups)
+        if any(each and each == os.path.realpath(disk) for each in map(below, likely)):
+            return True
+        earlier[disk] = others
+        return False
+
+    def is_sound(definition: Definition) -> bool:
+        with suppress(OSError):
+            needed = (each.path for each in definitions.files(definition.xml) if each.must_exist)
+            is_whole = all(map(os.path.exists, (*needed, *definition.backing)))
+            return is_whole and not any(has_overlay(disk, definition.backups) for disk in definition.disks.values())
+        return False
+
+    for disk in earlier.keys() - in_use:
+        del earlier[disk]
+    return {each.uuid for each in recorded if not is_sound(each)}
+
+
+def refreshed(definition: Definition) -> Definition:
+    """Returns the definition with the present times of its backing files. If such a file is missing, as after `virsh
+    blockpull`, the backing chains are read again."""
+    try:
+        backing = {path: _durable_time(path, known) for path, known in definition.backing.items()}
+    except FileNotFoundError:
+        backing = examine(definition, {}, ()).backing
+    return replace(definition, backing=backing)
+
+
+def doubt(definition: Definition, in_use: Collection[str]) -> str:
+    """Looks in a guest's images for a snapshot or a block commit that is newer than its definition. Returns a sentence
+    about the first sign of either, or ""."""
+    for path, changed in definition.backing.items():
+        if not os.path.exists(path) or os.stat(path).st_mtime_ns != changed:
+            return f"its backing file {path} has changed, as after a commit that was not recorded"
+    for path in overlays(definition, in_use):
+        return NEWER.format(path)
+    return ""
+
+
+def overlays(definition: Definition, in_use: Collection[str]) -> Iterator[str]:
+    """Yields the files beside the disks of a guest that have one of these disks as their backing file. It leaves out
+    the files of backups, and the disks `in_use` of other guests."""
+    disks = {os.path.realpath(path) for path in definition.disks.values()}
+    for directory in sorted(filter(os.path.isdir, {os.path.dirname(path) for path in definition.disks.values()})):
+        with os.scandir(directory) as entries:
+            others = {each.path for each in entries if each.path not in in_use and each.is_file()}
+        for path in sorted(others - {*definition.backups}):
+            with suppress(FileNotFoundError):
+                if (below := backing_file(path)) and os.path.realpath(below) in disks:
+                    yield path
+
+
+def last_in_use(disk: str, guest: Guest, seen: Sighting) -> float:
+    """Returns the latest time of day at which the guest is known to have used the image `disk` without an overlay.
+    `seen` is the list of images in use that the guest's last host has stored."""
+    return max(guest.recorded_at, seen.at - SWITCH_S) if disk in seen.images else guest.recorded_at
+
+
+def late_overlay(guest: Guest, seen: Sighting, mountpoint: str, in_use: Collection[str]) -> str:
+    """Searches a datastore for an overlay that the guest may have written to after its disks were last recorded.
+    Returns a sentence about that overlay, or "".
+
+    An overlay is ignored if it has not changed since `last_in_use`. It is also ignored if the disk below it was written
+    later, because a guest writes only to the top of a backing chain."""
+    known = guest.definition
+    written = {path: os.path.getmtime(path) for path in known.disks.values() if os.path.exists(path)}
+    created = min(written.values(), default=guest.recorded_at) - SNAPSHOT_S
+    harmless = (*in_use, *known.backups, *known.running_backup)
+    for path in _without(_in_changed_directories(mountpoint, created), harmless):
+        with suppress(OSError):
+            changed = os.path.getmtime(path)
+            disks = [disk for disk, at in written.items() if changed >= max(at - LAG_S, last_in_use(disk, guest, seen))]
+            if disks and (below := backing_file(path)) and any(os.path.samefile(below, each) for each in disks):
+                return NEWER.format(path)
+    return ""
+
+
+def _without(paths: Iterable[str], others: Iterable[str]) -> Iterator[str]:
+    """Yields the `paths` that are not among `others`, even if a link or a bind mount gives their directory another
+    name. It compares only directories and names, because a stat of an image takes its lock from the host that uses
+    it."""
+    places = defaultdict[str, set[str]](set)
+    for directory, name in map(os.path.split, others):
+        places[name].add(directory)
+
+    @cache
+    def identity(directory: str) -> object:
+        with suppress(OSError):
+            status = os.stat(directory)
+            return status.st_dev, status.st_ino
+        return directory
+
+    for path in paths:
+        directory, name = os.path.split(path)
+        if directory not in places[name] and identity(directory) not in map(identity, places[name]):
+            yield path
+
+
+def _in_changed_directories(top: str, since: float) -> Iterator[str]:
+    """Yields the files in those directories below `top` that have changed since a time, level by level."""
+    waiting, left = deque([top]), SEARCH_MAX
+    while waiting and left:
+        with suppress(OSError):
+            status = os.stat(directory := waiting.popleft())
+            has_changed, has_directories = status.st_mtime >= since, status.st_nlink != 2
+            if has_changed or has_directories:
+                with os.scandir(directory) as entries:
+                    found = [each for each in islice(entries, left) if each.name not in (DIRECTORY, SNAPSHOTS)]
+                left -= len(found)
+                waiting += (each.path for each in found if each.is_dir(follow_symlinks=False))
+                yield from (each.path for each in found if has_changed and each.is_file(follow_symlinks=False))
+
+
+def is_successor(new: Definition, guest: Guest) -> bool:
+    """Returns whether the files show that a guest has moved from its recorded disks to those of `new`, by a snapshot, a
+    commit or a copy. That is also assumed if the recorded disks were deleted."""
+    known = guest.definition
+    former, present = ({*map(os.path.realpath, each.disks.values())} for each in (known, new))
+    mirrors = {*map(os.path.realpath, known.mirrors)}
+    times = {os.path.realpath(path): changed for path, changed in known.backing.items()}
+
+    def has_sign(path: str) -> bool:
+        with suppress(OSError):
+            chain = {path, *map(os.path.realpath, _chain(path))}
+            is_snapshot = chain & former and 0 < guest.recorded_at <= os.path.getmtime(path)
+            is_commit = any(os.stat(each).st_mtime_ns != times[each] for each in chain & times.keys())
+            return bool(is_snapshot or is_commit or chain & mirrors)
+        return False
+
+    return all(map(has_sign, present - former)) or not any(map(os.path.exists, former - present))
+
+
+def confirmed(definition: Definition, in_use: Collection[str]) -> Definition:
+    """Returns the definition after an operator has confirmed that its disks have the newest data."""
+    backups = tuple(sorted({*definition.backups, *overlays(definition, in_use)}))
+    return replace(refreshed(definition), obstacle="", is_saved=False, backups=backups)

@@ -1,0 +1,358 @@
+"""Chooses, copies and removes the files of a move. All methods block, and raise ClusterError and OSError.
+
+A new file is made under a hidden name with the id of its move, and gets its real name by a link. So it replaces no
+file, and the hidden name proves later which file belongs to the move (MOVE-2).
+"""
+
+import ctypes
+import os
+import time
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from itertools import islice
+from pathlib import PurePath
+from typing import Final, NamedTuple, final
+
+from corral import ClusterError
+from corral.guests import hook
+from corral.guests.adapters.guestfiles import GuestFiles, marked
+from corral.guests.adapters.mirrors import copies_on_read
+from corral.guests.pure.records import Definition, MovedFile, MoveOrder, Moving, sendable
+from corral.snapshots import definition as definitions
+from corral.snapshots import qcow2
+from corral.snapshots.definition import TPM
+from corral.snapshots.draft import Source
+from corral.snapshots.owners import give, owner_of
+from corral.snapshots.sparse import data_in
+from corral.snapshots.subject import Pinned, Subject, opened, sync
+
+HIDDEN: Final = ".corral-move-"
+SPARSE: Final = "trusted.corral.sparse"  # QEMU zeroes the holes of a raw image, which would otherwise allocate them.
+CHUNK: Final = 1 << 20
+NAMED_MAX: Final = 20
+RENAME_NOREPLACE: Final = 1
+FREE_MIN: Final = 0.02  # A move leaves this share of its destination to the guests there.
+
+
+class Plan(NamedTuple):
+    """The files of a move, each after its backing file. `left` has a sentence for each file that stays."""
+
+    files: tuple[MovedFile, ...]
+    left: list[str]
+
+
+@final
+class MoveFiles:
+    """The files of one guest. Their paths have the form DATASTORE/PATH (`GuestFiles.item_path`)."""
+
+    def __init__(self, subject: Subject, files: GuestFiles) -> None:
+        self._subject: Final = subject
+        self._files: Final = files
+        self._stamps: Final[dict[str, object]] = {}  # These files must not change until the end of the move.
+        self._inodes: Final[dict[str, int]] = {}  # This move has created these files.
+
+    # --- choosing
+
+    def destination(self, order: MoveOrder) -> tuple[str, str]:
+        """Returns the directory for the new files twice: as DATASTORE/PATH, and as the path for the guest's XML."""
+        name = order.to if "/" in order.to else str(self._subject.mountpoint(order.to))
+        path = self._files.item_path(name)
+        if not (path and os.path.isdir(name)) or PurePath(path).parts[1:2] in ((hook.DIRECTORY,), (hook.SNAPSHOTS,)):
+            raise ClusterError(f"{name} is no directory for images on a datastore; see `corral datastore list`")
+        if _datastore(path) == order.source:
+            raise ClusterError(f"{name} is on the datastore {order.source} itself; name another one")
+        return path, name
+
+    def plan(
+        self, known: Definition, order: MoveOrder, mark: str, others: Collection[Definition], *, runs: bool,
+        absent: Collection[str] = (), check: Callable[[], None] = lambda: None,
+    ) -> Plan:  # fmt: skip
+        """Chooses the files of the guest `known` that move, and their new paths. A file keeps its path below the mount
+        point. If that is taken, its name gets `mark`. `others` has the other protected guests, and `absent` the disks
+        that the running guest lacks. `check` can end the comparison with an existing copy by an error."""
+        top, top_name = self.destination(order)
+        sources = {each.path: each for each in self._files.sources(known)}
+        foreign, moved, left = self._files.used_by(others), dict[str, MovedFile](), []
+        taken = {self._files.item_path(path) for each in others for path in each.disks.values()}
+
+        def leaves(path: str) -> bool:
+            is_meant = _datastore(path) not in ("", _datastore(top)) and order.source in ("", _datastore(path))
+            return is_meant or (path in sources and leaves(sources[path].backing))
+
+        def add(source: Source, name: str, disk: str = "") -> str:
+            """Plans the move of a file and of its backing files, and returns its name after the move."""
+            if not leaves(source.path):
+                return _direct(name)
+            if source.path not in moved:
+                backing = source.backing and add(sources[source.backing], sources[source.backing].named)
+                below = PurePath(source.path.partition("/")[2])
+                if f"{top}/{below}" in taken or not self._can_use(source, f"{top}/{below}", order.bandwidth, check):
+                    below = marked(below, mark, len(moved))
+                taken.add(f"{top}/{below}")
+                status, new_name = self._status(source.path), os.path.join(top_name, below)
+                moved[source.path] = MovedFile(
+                    source.path, f"{top}/{below}", name, new_name, status.st_ino, 512 * status.st_blocks,
+                    source.is_written, disk * runs, backing,
+                )  # fmt: skip
+            return moved[source.path].new_name
+
+        disks = {path: disk for disk, path in known.disks.items()}
+        for file in (each for each in definitions.files(known.xml) if leaves(self._files.item_path(each.path))):
+            source, disk = sources.get(self._files.item_path(file.path)), disks.get(file.path, "")
+            if source is None or file.role == TPM:
+                step = "eject that medium" if file.is_medium else "move it by hand"
+                left.append(f"its {file.role} stays, so {step}: {file.path}")
+            elif source.is_written and (source.path in foreign or definitions.disk_has(known.xml, disk, "shareable")):
+                left.append(f"its {file.role} stays, because another guest may use it: {file.path}")
+            elif disk in absent:
+                left.append(f"its {file.role} stays, because the guest gets it only at its next start: {file.path}")
+            elif runs and (reason := _against_mirror(known, file, disk)):
+                left.append(f"its {file.role} moves only while the guest is off, because {reason}: {file.path}")
+            else:
+                add(source, file.path, disk)
+        for name in (*(each.path for each in definitions.files(known.xml)), *known.backing):
+            if leaves(self._files.below_mount(name)) and not leaves(self._files.item_path(name)):
+                left.append(f"{name} leads through a link on another datastore; let the guest name the file directly")
+        self._stamps.update({each.old: _stamp(self._status(each.old)) for each in moved.values() if not each.disk})
+        self.verify(moved.values())
+        _require_space(sum(each.size for each in moved.values() if not self._exists(each.new)), top_name)
+        return Plan(tuple(moved.values()), left)
+
+    def _status(self, path: str) -> os.stat_result:
+        return self._subject.original(path).lstat()
+
+    def _exists(self, path: str) -> bool:
+        return os.path.lexists(self._subject.original(path))
+
+    def _can_use(self, source: Source, new: str, bandwidth: int, check: Callable[[], None]) -> bool:
+        """Returns whether a path is free, or has the copy of a template that an earlier move has made."""
+        if not self._exists(new):
+            return True
+        stamps = {(it.st_mode, it.st_uid, it.st_size, it.st_mtime_ns) for it in map(self._status, (source.path, new))}
+        if source.is_written or source.backing or len(stamps) > 1:
+            return False
+        self._stamps[new] = _stamp(self._status(new))
+        with opened(self._subject.original(source.path)) as old, opened(self._subject.original(new)) as copy:
+            for offset, size in sorted({*_parts(old), *_parts(copy)}):
+                check()
+                if os.pread(old, size, offset) != os.pread(copy, size, offset):
+                    return False
+                time.sleep(bandwidth and size / bandwidth)
+        return True
+
+    # --- copying
+
+    @contextmanager
+    def _creating(self, moving: Moving, file: MovedFile) -> Iterator[tuple[int, int]]:
+        """Yields the descriptors of the old and of the new file. The new one then gets its owner and name, durably."""
+        models = dict(zip(self._subject.original(file.new).parents, PurePath(file.old).parents, strict=False))
+
+        def make_directory(place: Pinned) -> None:
+            with self._subject.pinned(str(models[place.shown])) as model, opened(model) as old:
+                os.mkdir(hidden := place.beside(_hidden(moving, file)), 0o700)
+                with opened(hidden) as new:
+                    give(new, owner_of(old))
+                with suppress(FileExistsError):  # Another move was faster. `clean` removes the hidden directory.
+                    _rename_exclusively(hidden, place)
+                sync(place.directory)
+
+        with (
+            self._subject.pinned(file.old) as source,
+            opened(source) as old,
+            self._subject.pinned(file.new, make_directory) as place,
+            open(place.beside(_hidden(moving, file)), "x+b", 0, opener=_private) as new,
+        ):
+            yield old, new.fileno()
+            give(new.fileno(), owner_of(old))
+            # Python follows the link only if it gets a descriptor, which an absolute path then ignores.
+            os.link(f"/proc/self/fd/{new.fileno()}", place, src_dir_fd=old)
+            self._inodes[file.new] = os.fstat(new.fileno()).st_ino
+            sync(place.directory)
+
+    def copy(self, moving: Moving, file: MovedFile) -> Generator[int, None, None]:
+        """Copies a file without its holes, and yields the size of each part."""
+        if file.new in self._stamps:
+            return
+        with self._creating(moving, file) as (old, new):
+            _resize_like(new, status := os.fstat(old))
+            for offset, size in _parts(old):
+                if os.pwrite(new, os.pread(old, size, offset), offset) != size:
+                    raise ClusterError(f"{file.new_name} cannot be written; check its space and its quotas")
+                os.posix_fadvise(old, offset, size, os.POSIX_FADV_DONTNEED)
+                yield size
+            if file.backing:
+                qcow2.set_backing_file(new, file.backing)
+            os.utime(new, ns=(status.st_atime_ns, status.st_mtime_ns))
+
+    def create_empty(self, moving: Moving, file: MovedFile, known: Definition) -> None:
+        """Creates the image that a block job will fill."""
+        with self._creating(moving, file) as (old, new):
+            if definitions.format_of(known.xml, file.disk) == "qcow2":
+                qcow2.create_like(f"/proc/{os.getpid()}/fd/{new}", f"/proc/{os.getpid()}/fd/{old}", file.backing)
+            elif not _resize_like(new, os.fstat(old)):
+                os.setxattr(new, SPARSE, b"")
+
+    def require_room(self, moving: Moving) -> None:
+        """Raises ClusterError if the destination is nearly full. Other moves and guests may have filled it."""
+        space = os.statvfs(self._subject.mountpoint(datastore := _datastore(moving.files[0].new)))
+        if space.f_bavail < FREE_MIN / 2 * space.f_blocks:
+            raise ClusterError(f"the datastore {datastore} is nearly full; free some space, and try again")
+
+    def complete(self, disks: Collection[MovedFile], known: Definition) -> None:
+        """Syncs the new images before the pause, and reserves the blocks of thick ones. Raises ClusterError if an old
+        image has got a snapshot before its job began."""
+        for file in disks:
+            is_qcow2 = definitions.format_of(known.xml, file.disk) == "qcow2"
+            if reason := _against_mirror(known, definitions.File("", file.old_name, is_qcow2), file.disk):
+                raise ClusterError(f"its disk {file.disk} moves only while the guest is off, because {reason}")
+            if not is_qcow2 and _is_thick(status := self._status(file.old)):  # The job may have punched its zeros.
+                with self._subject.pinned(file.new) as place, open(place, "r+b", 0, opener=_private) as new:
+                    os.posix_fallocate(new.fileno(), 0, status.st_size)
+        self.sync(disks)
+
+    def verify(self, files: Iterable[MovedFile]) -> None:
+        """Raises ClusterError if a program has changed a file that no block job copies, or could change it."""
+        self._files.require_unlocked(each.old for each in files if each.is_written and not each.disk)
+        for path, stamp in self._stamps.items():
+            if _stamp(self._status(path)) != stamp:
+                raise ClusterError(f"a program has changed {self._subject.original(path)} during the move; try again")
+        self._require_own_files()
+
+    def sync(self, files: Iterable[MovedFile]) -> None:
+        """Makes new files durable. Raises ClusterError if a program has replaced one."""
+        for file in files:
+            with self._subject.pinned(file.new) as place:
+                sync(place)
+        self._require_own_files()
+
+    def _require_own_files(self) -> None:
+        for path, inode in self._inodes.items():
+            if self._status(path).st_ino != inode:
+                raise ClusterError(f"a program has replaced {self._subject.original(path)} during the move; try again")
+
+    def renamed(self, known: Definition, files: Iterable[MovedFile]) -> Definition:
+        """Returns the definition of a stopped guest with its new files."""
+        names = {each.old: each.new_name for each in files}
+        return definitions.with_paths(known, lambda path: names.get(self._files.item_path(path), path))
+
+    # --- removing
+
+    def clean(self, moving: Moving, guests: Collection[Definition]) -> list[str]:
+        """Removes the unused files and the hidden names, and returns a sentence about each image that must stay. Two
+        hosts may do this at the same time."""
+        in_use, lines = self._files.used_by(guests), []
+        self._inodes.clear()  # Some of these files are removed now.
+        for file in moving.files:
+            if file.is_written and (not file.unused or file.unused in in_use or self._files.is_locked(file.unused)):
+                lines.append(f"both {file.old_name} and {file.new_name} stay, because a program may still need them")
+            elif file.unused == file.old:
+                with suppress(FileNotFoundError):
+                    self.sync([file])
+                    self._remove(file.old, file.inode)
+            elif file.unused and file.unused not in in_use:
+                with suppress(FileNotFoundError):
+                    self._remove(file.new, self._status(_hidden_path(moving, file)).st_ino)
+            with suppress(FileNotFoundError), self._subject.pinned(_hidden_path(moving, file)) as hidden:
+                with opened(hidden) as descriptor:
+                    if SPARSE in os.listxattr(descriptor):
+                        os.removexattr(descriptor, SPARSE)
+                os.unlink(hidden)
+                sync(hidden.directory)
+            for above in PurePath(file.new).parents[1:-1]:  # A crash may have left a directory with the hidden name.
+                with suppress(OSError), self._subject.pinned(str(above / _hidden(moving, file))) as hidden:
+                    os.rmdir(hidden)
+        return lines
+
+    def remains(self, datastore: str) -> list[str]:
+        """Returns sentences about the first files of a datastore, and about its snapshots."""
+        top = self._subject.mountpoint(datastore)
+        lines = [f"{sendable(path)} is left" for path in islice(_files_below(str(top)), NAMED_MAX + 1)]
+        lines[NAMED_MAX:] = [f"further files are left in {top}"] * (len(lines) > NAMED_MAX)
+        if count := sum(1 for _ in top.glob(f"{hook.SNAPSHOTS}/*/*@*")):
+            lines.append(f"snapshots that need this datastore are left: {count}; see `corral snapshot list`")
+        return lines or [f"no file is left on the datastore {datastore}"]
+
+    def _remove(self, path: str, inode: int) -> None:
+        with self._subject.pinned(path) as place:
+            if os.lstat(place).st_ino == inode:
+                os.unlink(place)
+                sync(place.directory)
+
+
+def _datastore(path: str) -> str:
+    return path.partition("/")[0]
+
+
+def _files_below(top: str) -> Iterator[str]:
+    def fail(error: OSError) -> None:
+        raise error
+
+    for directory, directories, names in os.walk(top, onerror=fail):
+        directories[:] = sorted({*directories} - {hook.DIRECTORY, hook.SNAPSHOTS} if directory == top else directories)
+        yield from (os.path.join(directory, name) for name in sorted(names))
+        yield from filter(os.path.islink, (os.path.join(directory, name) for name in directories))
+
+
+def _direct(name: str) -> str:
+    """Returns the name of a file without "..", which may lead through a datastore that is about to be removed."""
+    short, real = os.path.normpath(name), os.path.realpath(name)
+    return short if os.path.realpath(short) == real else real
+
+
+def _hidden(moving: Moving, file: MovedFile) -> str:
+    return f"{HIDDEN}{moving.id}-{moving.files.index(file)}"
+
+
+def _hidden_path(moving: Moving, file: MovedFile) -> str:
+    return str(PurePath(file.new).with_name(_hidden(moving, file)))
+
+
+def _rename_exclusively(old: Pinned, new: Pinned) -> None:
+    """Raises FileExistsError if `new` exists. A plain rename would replace an empty directory that is in use."""
+    if ctypes.CDLL(None, use_errno=True).renameat2(-1, os.fsencode(old), -1, os.fsencode(new), RENAME_NOREPLACE):
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()), str(new))
+
+
+def _private(path: str, flags: int) -> int:
+    return os.open(path, flags | os.O_NOFOLLOW, 0o600)
+
+
+def _stamp(status: os.stat_result) -> object:
+    return status.st_ino, status.st_size, status.st_mtime_ns
+
+
+def _require_space(size: int, directory: str) -> None:
+    space = os.statvfs(directory)
+    if size > (room := max(0, space.f_bavail - int(FREE_MIN * space.f_blocks)) * space.f_frsize):
+        raise ClusterError(f"its files need {size >> 20:,} MiB, and {directory} has room for only {room >> 20:,} MiB")
+
+
+def _against_mirror(known: Definition, file: definitions.File, disk: str) -> str:
+    """Returns the reason why no block job can move a file, or ""."""
+    if not disk:
+        return "QEMU can switch only a writable disk"
+    if definitions.disk_has(known.xml, disk, "encryption", "slices", "transient"):
+        return "it is encrypted, transient, or a part of its file"
+    facts = qcow2.facts(file.path) if file.is_qcow2 else {}
+    if facts.get("snapshots") or definitions.unpack(known.snapshots).snapshots:
+        return "libvirt's snapshots would be lost"
+    # The target gets its backing file only at the pivot. Until then, this old format stores zeros as holes.
+    if "backing-filename" in facts and facts["format-specific"]["data"]["compat"] == "0.10":
+        return "it is an overlay with compat=0.10"
+    return "it has copy_on_read" * copies_on_read(known.xml, disk)
+
+
+def _is_thick(status: os.stat_result) -> bool:
+    return 0 < status.st_size <= 512 * status.st_blocks
+
+
+def _resize_like(descriptor: int, model: os.stat_result) -> bool:
+    """Gives an empty file the size of another one. If that has no holes, it reserves the blocks and returns True."""
+    os.ftruncate(descriptor, model.st_size)
+    if is_thick := _is_thick(model):
+        os.posix_fallocate(descriptor, 0, model.st_size)
+    return is_thick
+
+
+def _parts(descriptor: int) -> Iterator[tuple[int, int]]:
+    return data_in(descriptor, 0, os.fstat(descriptor).st_size, CHUNK)

@@ -1,0 +1,356 @@
+"""Keeps the records in the directory .guests of a datastore, with one file for each guest.
+
+A record is replaced under a short `flock`, by a write, an fsync, a rename and an fsync of the directory. So a reader
+needs no lock, and the time of the directory shows whether any record has changed.
+
+MOVE-4  No host uses records that have moved to another datastore. Each writer reads the file `trail` under the lock,
+        and each reader reads it after the records.
+"""
+
+import asyncio
+import errno
+import fcntl
+import math
+import os
+import re
+import time
+import zlib
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Final, NamedTuple, final
+
+import msgspec
+
+from corral import ClusterError
+from corral.guests.adapters import images
+from corral.guests.adapters.threads import Threads
+from corral.guests.hook import DIRECTORY
+from corral.guests.pure.records import Definition, Guest, Records, Sighting, Trail
+from corral.snapshots.durable import sync_directory, write_whole
+
+UUID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+RECORD_MAX: Final = 1 << 20
+RESERVE: Final = 4 << 20  # A file of this size is removed to make room for records on a full datastore.
+REREAD_S: Final = 120  # An edit in place leaves the directory alone, and is found after this time.
+SEARCH_S: Final = 1  # A start waits so long for a search of the datastores that it does not need, which may hang.
+
+_in_thread: Final = Threads(1)
+_for_sightings: Final = Threads(1)  # A frozen datastore delays writes, and the records must still be read.
+# The images may be on other datastores, which can hang while that of the records works.
+_for_times: Final = Threads(1)
+_for_starts: Final = Threads(4)
+_for_checks: Final = Threads(1)
+
+
+def encode(guest: Guest) -> bytes:
+    """Returns the bytes of a guest's record. A record with a field that an older service would drop has the format 2,
+    which such a service refuses."""
+    body = msgspec.json.encode(guest) + b"\n"
+    is_new = guest.apart or guest.hosts or guest.schedule or guest.restoring or guest.moving
+    return b"corral guest %d %08x\n%b" % (2 if is_new else 1, zlib.crc32(body), body)
+
+
+def decode(content: bytes, uuid: str) -> Guest | str:
+    """Returns the guest, or the reason why the record is invalid."""
+    head, _, body = content.partition(b"\n")
+    if head not in (b"corral guest %d %08x" % (number, zlib.crc32(body)) for number in (1, 2)):
+        return "it is damaged or edited, or was written by a later version"
+    try:
+        guest = msgspec.json.decode(body, type=Guest)
+    except (msgspec.DecodeError, ValueError, RecursionError) as error:
+        return f"it is invalid ({error})"
+    return guest if guest.uuid == uuid else "it belongs to another guest"
+
+
+def _stamp(file: Path | str | int) -> object:
+    """Returns a value that changes when a file changes. The inode number is not enough, because a later file may reuse
+    it."""
+    with suppress(FileNotFoundError):
+        return (status := os.stat(file)).st_ino, status.st_ctime_ns
+    return None
+
+
+class Moved(OSError):
+    """The records have a newer trail than the one that the store has got."""
+
+    def __init__(self, trail: Trail) -> None:
+        super().__init__(errno.ESTALE, f"the records have just moved to the datastore {trail[-1]}; try again")
+        self.trail: Final = trail
+
+
+class Place(NamedTuple):
+    """The mount point of the datastore at the end of a trail. It is None while that datastore must not be used."""
+
+    mountpoint: str | None
+    trail: Trail
+
+    def directory(self) -> Path:
+        if (mountpoint := self.mountpoint) is None or not os.path.ismount(mountpoint):
+            raise OSError(errno.ENODEV, "it is not mounted")
+        directory = Path(mountpoint, DIRECTORY)
+        if not os.path.lexists(directory):
+            directory.mkdir(0o700, exist_ok=True)
+        if (found := directory.lstat()).st_uid != os.geteuid() or found.st_mode & 0o022:
+            raise OSError(errno.EPERM, f"other users can write to {directory}; give it to root, with the mode 700")
+        return directory
+
+
+@final
+class Store:
+    """Reads and writes the records. All methods raise OSError if the datastore fails."""
+
+    def __init__(self) -> None:
+        self._place = Place(None, ("",))
+        self._cached_from = self._place
+        self._cached: dict[str, tuple[object, Guest | str]] = {}  # Each record has the stamp of its file.
+        self._listed: object = None  # This is the stamp of the directory.
+        self._neighbours: Final[dict[str, set[str]]] = {}
+        # Each set of datastores has its own threads, so that one that hangs delays only its own guests.
+        self._for_images: Final = defaultdict[frozenset[str], Threads](lambda: Threads(4))
+        self._for_searches: Final = defaultdict[str, Threads](lambda: Threads(4))
+        self._compared_at = -math.inf
+
+    @property
+    def mountpoint(self) -> str | None:
+        return self._place.mountpoint
+
+    def use(self, mountpoint: str | None, trail: Trail) -> None:
+        """Sets the `Place` of the records. A call that is under way keeps the former one."""
+        self._place = Place(mountpoint, trail)
+
+    def _enter(self) -> tuple[Place, Path]:
+        if (place := self._place).trail != self._cached_from.trail:
+            self._cached, self._cached_from, self._compared_at = {}, place, -math.inf
+        return place, place.directory()
+
+    @_in_thread
+    def read(self) -> Records:
+        place, directory = self._enter()
+        records = self._read(directory)
+        _require_present(place, directory)
+        return records
+
+    def _read(self, directory: Path) -> Records:
+        if time.monotonic() > self._compared_at + REREAD_S:
+            self._listed, self._compared_at = None, time.monotonic()
+            with suppress(OSError):
+                _provide_reserve(directory / "reserve")
+        if (listed := _stamp(directory)) != self._listed:
+            # A listing may miss a name that is replaced meanwhile, so the known names are tried too.
+            for uuid in {*filter(UUID.fullmatch, os.listdir(directory)), *self._cached}:
+                if uuid not in self._cached or self._cached[uuid][0] != _stamp(f"{directory}/{uuid}"):
+                    self._load(directory / uuid)
+            self._listed = listed
+        found = {uuid: record for uuid, (_, record) in self._cached.items()}
+        guests = {uuid: record for uuid, record in found.items() if isinstance(record, Guest)}
+        return Records(guests, {uuid: record for uuid, record in found.items() if isinstance(record, str)})
+
+    def _load(self, path: Path) -> Guest | str | None:
+        try:
+            with path.open("rb") as file:
+                self._cached[path.name] = _stamp(file.fileno()), decode(file.read(RECORD_MAX), path.name)
+        except FileNotFoundError:
+            self._cached.pop(path.name, None)
+            return None
+        except IsADirectoryError:
+            self._cached[path.name] = 0, "it is a directory"
+        return self._cached[path.name][1]
+
+    @_in_thread
+    def get(self, uuid: str) -> Guest | str | None:
+        """Returns one record, or the reason why it is invalid."""
+        if not UUID.fullmatch(uuid):
+            return None
+        place, directory = self._enter()
+        record = self._load(directory / uuid)
+        _require_present(place, directory)
+        return record
+
+    @_in_thread
+    def replace(self, uuid: str, old: Guest | None, new: Guest | None) -> bool:
+        """Replaces a record durably if it still equals `old`, and returns whether it did. A `new` of None removes the
+        record. An `old` of None matches a missing or invalid one."""
+        content = new and _next_version(new)
+        with self._locked() as directory:
+            self._listed = None
+            present = self._load(directory / uuid)
+            if (present if isinstance(present, Guest) else None) != old:
+                return False
+            if content:
+                _write(directory / uuid, content)
+            else:
+                (directory / uuid).unlink(missing_ok=True)
+        return True
+
+    @_in_thread
+    def decide(self, changed: Callable[[Records], Guest]) -> Guest:
+        """Stores and returns the record that `changed` computes from all records. No host writes in between."""
+        with self._locked() as directory:
+            self._listed = None
+            new, self._listed = changed(self._read(directory)), None
+            _write(directory / new.uuid, _next_version(new))
+        return new
+
+    @_in_thread
+    def write_mark(self) -> None:
+        """Writes a small file durably, which proves that this host can still write to the LUN. All records are
+        durable afterwards."""
+        with self._locked() as directory:
+            _write(directory / "mark", b"\n")
+
+    @_for_sightings
+    def write_sighting(self, node: int, sighting: Sighting) -> None:
+        """Stores the list of images that are in use on a host. The file is overwritten in place, because a rename would
+        change the directory, and all hosts would then check all records. The checksum of zlib detects a torn write, and
+        zlib ignores trailing bytes from an earlier, longer list."""
+        with open(os.open(self._place.directory() / f"sighting.{node}", os.O_WRONLY | os.O_CREAT, 0o600), "wb") as file:
+            file.write(zlib.compress(msgspec.json.encode(sighting)))
+            file.flush()
+            os.fsync(file.fileno())
+
+    @_in_thread
+    def sighting(self, node: int) -> Sighting:
+        """Returns the last sighting of a host, or an empty one if that cannot be read."""
+        with suppress(OSError, zlib.error, msgspec.DecodeError):
+            packed = (self._place.directory() / f"sighting.{node}").read_bytes()
+            return msgspec.json.decode(zlib.decompress(packed), type=Sighting)
+        return Sighting()
+
+    @contextmanager
+    def _locked(self) -> Iterator[Path]:
+        place, directory = self._enter()
+        with _lock(directory):
+            _require_present(place, directory)
+            yield directory
+
+    @_in_thread
+    def move_to(self, datastore: str, mountpoint: str) -> None:
+        """Moves all records to another datastore. The copies become valid with the new trail in the old directory. All
+        further calls then raise Moved, until `use` gets that trail."""
+        place, old = self._enter()
+        if datastore == place.trail[-1]:
+            _require_present(place, old)
+            return
+        new, before = Place(mountpoint, place.trail).directory(), (*place.trail, place.trail[-1])
+        with _lock(min(old, new)), _lock(max(old, new)):
+            _require_present(place, old)
+            trail = _trail_in(new)
+            if len(trail) > len(before) or (trail[-1:] in ((), (datastore,)) and _shared_files(new)):
+                raise ClusterError(f"{new} has other records; remove that directory if no service uses it")
+            _write_trail(new, before)  # A service that is started for that datastore must not use the copies yet.
+            for path in _shared_files(new):
+                path.unlink()
+            for path in _shared_files(old):
+                _write(new / path.name, path.read_bytes())
+            _provide_reserve(new / "reserve")
+            sync_directory(new)
+            for path in _shared_files(old):  # A service of 0.3.0 knows no trail, but refuses the format 2.
+                if (content := path.read_bytes()).startswith(b"corral guest 1 "):
+                    _write(path, content.replace(b"1", b"2", 1))
+            sync_directory(old)
+            for directory in (old, new):
+                _write_trail(directory, (*before, datastore))
+            for path in _shared_files(old):  # The old records must stay invalid even if their trail is removed.
+                os.truncate(path, 0)
+
+    async def examine(self, definition: Definition, places: Mapping[str, str], in_use: Collection[str]) -> Definition:
+        in_thread = self._for_images[images.likely_datastores(definition, places)]
+        return await in_thread(images.examine)(definition, places, in_use)
+
+    async def is_successor(self, new: Definition, guest: Guest, places: Mapping[str, str]) -> bool:
+        return await self._for_images[images.likely_datastores(new, places)](images.is_successor)(new, guest)
+
+    async def late_overlay(
+        self, guest: Guest, seen: Sighting, places: Mapping[str, str], in_use: Collection[str]
+    ) -> str:
+        async def search(mountpoint: str) -> str:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(None if places[mountpoint] in guest.definition.datastores else SEARCH_S):
+                    return await self._for_searches[mountpoint](images.late_overlay)(guest, seen, mountpoint, in_use)
+            return ""
+
+        return max(await asyncio.gather(*map(search, places)), default="")
+
+    @_for_times
+    def refreshed(self, definitions: Sequence[Definition]) -> list[Definition]:
+        return [images.refreshed(each) for each in definitions]
+
+    async def confirmed(self, definition: Definition, in_use: Collection[str]) -> Definition:
+        return await self._for_images[frozenset(definition.datastores)](images.confirmed)(definition, in_use)
+
+    @_for_starts
+    def doubt(self, definition: Definition, in_use: Collection[str]) -> str:
+        return images.doubt(definition, in_use)
+
+    @_for_starts
+    def misplaced(self, definition: Definition, places: Mapping[str, str]) -> str:
+        return images.misplaced(definition, places)
+
+    @_for_checks
+    def all_misplaced(self, definitions: Sequence[Definition], places: Mapping[str, str]) -> dict[str, str]:
+        return {each.uuid: images.misplaced(each, places) for each in definitions}
+
+    @_for_checks
+    def unshared_media(self, definitions: Sequence[Definition], places: Mapping[str, str]) -> dict[str, str]:
+        return {each.uuid: images.unshared_medium(each.xml, places) for each in definitions}
+
+    @_for_checks
+    def look_suspicious(self, definitions: Sequence[Definition], in_use: Collection[str]) -> set[str]:
+        return images.look_suspicious(definitions, in_use, self._neighbours)
+
+
+@contextmanager
+def _lock(directory: Path) -> Iterator[None]:
+    with (directory / "lock").open("ab") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        yield
+        sync_directory(directory)
+
+
+def _shared_files(directory: Path) -> list[Path]:
+    return [each for each in directory.iterdir() if UUID.fullmatch(each.name) or each.stem == "sighting"]
+
+
+def _trail_in(directory: Path) -> tuple[str, ...]:
+    try:
+        return tuple(msgspec.json.decode((directory / "trail").read_bytes(), type=Trail))
+    except FileNotFoundError:
+        return ()
+    except (msgspec.DecodeError, ValueError):
+        raise OSError(errno.EIO, f"{directory}/trail is damaged; remove it if the records are there") from None
+
+
+def _write_trail(directory: Path, trail: Trail) -> None:
+    _write(directory / "trail", msgspec.json.encode(trail))
+    sync_directory(directory)
+
+
+def _require_present(place: Place, directory: Path) -> None:
+    """Raises Moved if the directory has a newer trail (MOVE-4)."""
+    if len(trail := _trail_in(directory)) > len(place.trail):
+        sync_directory(directory)  # The writer of that trail may have died before it was durable.
+        raise Moved(trail)
+
+
+def _next_version(guest: Guest) -> bytes:
+    if len(content := encode(msgspec.structs.replace(guest, version=guest.version + 1))) > RECORD_MAX:
+        raise ClusterError(f"the record of a guest has at most {RECORD_MAX} bytes; shorten its XML")
+    return content
+
+
+def _provide_reserve(path: Path) -> None:
+    if not path.exists() or path.stat().st_size < RESERVE:
+        with path.open("ab") as reserve:
+            os.posix_fallocate(reserve.fileno(), 0, RESERVE)
+
+
+def _write(path: Path, content: bytes) -> None:
+    try:
+        write_whole(path, content)
+    except OSError as error:
+        if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+            raise
+        path.with_name("reserve").unlink(missing_ok=True)
+        write_whole(path, content)

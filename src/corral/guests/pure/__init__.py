@@ -1,0 +1,1 @@
+"""The records of guests and the rules for them, without I/O."""

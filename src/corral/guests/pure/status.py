@@ -1,0 +1,172 @@
+"""The status that each host leaves with its corrald, from which all tools show the guests. This is pure code."""
+
+import zlib
+from collections.abc import Mapping
+from typing import Final, Literal, NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from corral import ProgramStatus
+from corral.guests.pure.placement import Placement
+from corral.guests.pure.records import PAUSED, TEXT_MAX, Definition, Guest, Host, Replica, Restart, Wanted
+from corral.guests.pure.rules import Label
+
+PACKED_MAX: Final = 60_000  # This is the limit of `Cluster.set_status`.
+UNPACKED_MAX: Final = 8 << 20
+LATE_S: Final = 900  # The transfer of a replica may take so long.
+ACTIVE: Final = ("running", "paused", "starting", "stopping")
+NO_SERVICE: Final = "no host runs the service corral-guests (docs/workloads/high-availability.md)"
+
+# No host reports "paused", which a reader without GUEST_RULES does not know. `overview` takes it from the findings.
+State = Literal["running", "paused", "starting", "waiting", "stopping", "stopped", "failed", "damaged"]
+
+
+class GuestStatus(msgspec.Struct, frozen=True):
+    """The state of a protected guest, as the tools show it. `node` is the present or last host. `why` explains a guest
+    that should run and does not, and `risk` is the reason why a failure of its host would not restart it. `attempts` is
+    the number of its recent starts. The last six fields are those of its record, but `replicas` has each
+    scheduled target."""
+
+    name: str
+    state: State
+    node: int = 0
+    memory: int = 0
+    priority: int = 0
+    datastores: tuple[str, ...] = ()
+    why: str = ""
+    risk: str = ""
+    restarts: tuple[Restart, ...] = ()
+    version: int = 0
+    attempts: int = 0
+    apart: str = ""
+    hosts: tuple[int, ...] = ()
+    returns_to: int = 0
+    snapshots: tuple[tuple[int, str], ...] = ()
+    replicas: tuple[Replica, ...] = ()
+    captured_at: int = 0
+
+    def is_current(self, replica: Replica, now: float) -> bool:
+        """A replica with the last state of a stopped guest may have any age."""
+        if self.captured_at and replica.time == self.captured_at:  # REPL-4
+            return not replica.error
+        return is_recent(replica, now)
+
+
+def is_recent(replica: Replica, now: float) -> bool:
+    """Returns whether a replica has no error, and is as new as its schedule promises. One without a schedule may be a
+    day old."""
+    return bool(replica.time) and not replica.error and abs(now - replica.time) <= (2 * replica.every or 86400) + LATE_S
+
+
+class HostStatus(msgspec.Struct, frozen=True):
+    """The status that the service of one host publishes. `pid` identifies that service among the peers of the port."""
+
+    host: Host
+    pid: int
+    guests: tuple[GuestStatus, ...]
+
+
+class Overview(NamedTuple):
+    """The statuses of all hosts. `silent` has the nodes whose service has no fresh status."""
+
+    hosts: dict[int, HostStatus]
+    guests: list[GuestStatus]
+    silent: list[int]
+
+
+def _replicas_of(guest: Guest) -> tuple[Replica, ...]:
+    found = {each.target: each for each in guest.replicas}
+    if schedule := guest.schedule:
+        found |= {each: replace(found.get(each, Replica(each)), every=schedule.every) for each in schedule.send}
+    return tuple(found.values())
+
+
+def status_of(guest: Guest, wait: str, label: Label) -> GuestStatus:
+    up = [runner.node for runner in guest.runners if runner.is_up]
+    states: dict[Wanted, State] = {Wanted.STOPPING: "stopping", Wanted.OFF: "stopped", Wanted.FAILED: "failed"}
+    state = states.get(guest.wanted) or ("waiting" if wait else "running" if up else "starting")
+    risk = guest.definition.obstacle
+    for runner in guest.runners:
+        if not runner.is_watched:
+            risk = f"the service corral-guests is stopped on {label(runner.node)}"
+    if state == "stopping":
+        risk = "it was told to stop, and still runs"
+    node = guest.home if guest.home in up else guest.starter or next(iter(up), guest.home)
+    why, facts = "; ".join(filter(None, (guest.reason, wait))), guest.definition
+    return GuestStatus(
+        guest.name, state, node, facts.memory, guest.priority, facts.datastores, why[:TEXT_MAX], risk[:TEXT_MAX],
+        guest.restarts, guest.version, len(guest.attempts), guest.apart, guest.hosts, guest.returns_to, guest.snapshots,
+        _replicas_of(guest), guest.captured_at,
+    )  # fmt: skip
+
+
+def pack(status: HostStatus) -> bytes:
+    """Compresses a status. With thousands of guests, it leaves out the oldest snapshots, and then the oldest restarts,
+    until the result fits. At last it replaces the errors of replicas."""
+    times = sorted(restart.at for guest in status.guests for restart in guest.restarts)
+    made = sorted(at for guest in status.guests for at, _ in guest.snapshots)
+    while len(packed := zlib.compress(msgspec.json.encode(status))) > PACKED_MAX and (made or times):
+        if made:
+            last, *made = made[len(made) * 7 // 8 :]
+            guests = (replace(it, snapshots=tuple(s for s in it.snapshots if s[0] > last)) for it in status.guests)
+        else:
+            last, *times = times[len(times) // 2 :]
+            guests = (replace(it, restarts=tuple(r for r in it.restarts if r.at > last)) for it in status.guests)
+        status = replace(status, guests=tuple(guests))
+    if len(packed) > PACKED_MAX:
+        guests = (replace(it, replicas=tuple(map(_shortened, it.replicas))) for it in status.guests)
+        packed = zlib.compress(msgspec.json.encode(replace(status, guests=tuple(guests))))
+    return packed
+
+
+def _shortened(replica: Replica) -> Replica:
+    return replace(replica, error=replica.error and "the log of the service corral-guests has the cause")
+
+
+def overview(statuses: Mapping[int, ProgramStatus]) -> Overview:
+    """Merges the statuses of all hosts. Two hosts report each guest, and the report with the newer record is used."""
+    hosts = {}
+    for node, status in sorted(statuses.items()):
+        try:
+            content = zlib.decompressobj().decompress(status.data * status.is_fresh, UNPACKED_MAX)
+            hosts[node] = msgspec.json.decode(content, type=HostStatus)
+        except (zlib.error, msgspec.DecodeError, ValueError, RecursionError):
+            continue
+    if len(datastores := {each.host.records for each in hosts.values()}) > 1:
+        problem = f"the hosts keep the records on {' and '.join(sorted(datastores))}, and must all name one datastore"
+        hosts = {
+            node: replace(each, host=replace(each.host, problem=each.host.problem or problem))
+            for node, each in hosts.items()
+        }
+    reported = (guest for each in hosts.values() for guest in each.guests)
+    guests = {each.name: each for each in sorted(reported, key=lambda g: (g.name, g.version, g.state == "running"))}
+    for node, each in hosts.items():
+        for finding in (finding for finding in each.host.findings if finding.kind == PAUSED):
+            for name in finding.guests:  # A guest with a damaged record is reported only by its UUID.
+                guest = guests.get(name) or GuestStatus(name, "running", node)
+                if (guest.state, guest.node) == ("running", node):
+                    guests[name] = replace(guest, state="paused", why=finding.text)
+    return Overview(hosts, list(guests.values()), sorted(statuses.keys() - hosts.keys()))
+
+
+def without_place(seen: Overview, failed: int) -> tuple[list[GuestStatus], list[GuestStatus]]:
+    """Returns the guests that no other host could run after a failure of the host `failed`. The second list has the
+    guests whose rule `hosts` allows no suitable host. The first list has the rest, which usually lack memory."""
+    active = sorted((guest for guest in seen.guests if guest.state in ACTIVE), key=lambda g: (-g.priority, g.name))
+    hosts = [each.host for node, each in seen.hosts.items() if node != failed]
+    placement = Placement(hosts, (_as_record(guest, starter=guest.node) for guest in active))
+    too_large, confined = [], []
+    for guest in (each for each in active if each.node == failed):
+        if able := placement.hosts_for(record := _as_record(guest)):
+            placement.add(record, able[0])
+        elif guest.hosts and not placement.homes_for(record):
+            confined.append(guest)
+        else:
+            too_large.append(guest)
+    return too_large, confined
+
+
+def _as_record(guest: GuestStatus, starter: int = 0) -> Guest:
+    needs = Definition("", guest.name, "", guest.memory, {}, guest.datastores)
+    return Guest(needs, guest.node, starter=starter, apart=guest.apart, hosts=guest.hosts)

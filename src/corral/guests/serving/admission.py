@@ -1,0 +1,104 @@
+"""Answers the hook of libvirt. A protected guest may start only after its record names this host (GUEST-1)."""
+
+import asyncio
+from typing import Final, final
+
+from msgspec.structs import replace
+
+from corral import ClusterError
+from corral.guests.pure import rules
+from corral.guests.pure.records import Definition, Guest
+from corral.guests.pure.rules import Start
+from corral.guests.serving.service import Service
+from corral.snapshots import definition as definitions
+
+ADMIT_S: Final = 45
+MARK_S: Final = 15  # For a migration, libvirt calls the hook with "prepare" within this time after "migrate".
+REMOVAL_S: Final = 20
+
+
+@final
+class Admission:
+    """Decides whether libvirt may start a guest, or receive it in a migration."""
+
+    def __init__(self, service: Service) -> None:
+        self._service: Final = service
+
+    async def admit(self, operation: str, xml: str) -> None:
+        """Returns when libvirt may go on with this operation of its hook. Raises ClusterError with the reason."""
+        service, given = self._service, definitions.parse(xml)
+        try:
+            async with asyncio.timeout(ADMIT_S):
+                await (self._expect(given) if operation == "migrate" else self._record(given))
+        except (OSError, TimeoutError) as error:
+            if service.local.protected is None or given.uuid in {*service.local.protected, *service.records.guests}:
+                cause = str(error) or "the datastore does not answer"
+                raise ClusterError(f"the records on {service.datastore} cannot be used: {cause}") from None
+
+    async def _expect(self, given: Definition) -> None:
+        """Notes that a guest is about to migrate to this host. It first waits until the service has removed any old
+        definition of that guest from the local libvirt, because that definition would later replace the record
+        (GUEST-4)."""
+        service = self._service
+        if await service.store.get(given.uuid) is None:
+            return
+        deadline = service.machine.clock() + REMOVAL_S
+        while service.hypervisor.is_defined(given.name):
+            if service.machine.clock() > deadline:
+                raise ClusterError("this host still has another definition of the guest; see `corral health`")
+            service.wake()
+            await asyncio.sleep(0.2)
+        service.incoming[given.uuid] = service.machine.clock()
+
+    def _kind_of_start(self, given: Definition) -> Start:
+        """Returns why libvirt starts a guest. A recent hook call "migrate" indicates a migration only if the guest is
+        not defined here, because `virsh migrate --offline` causes that call too, and only defines the guest."""
+        service = self._service
+        announced = service.incoming.pop(given.uuid, None)
+        is_announced = announced is not None and service.machine.clock() < announced + MARK_S
+        if is_announced and not service.hypervisor.is_defined(given.name):
+            return Start.MIGRATION
+        return Start.BY_SERVICE if given.uuid in service.starting else Start.BY_HAND
+
+    async def _record(self, given: Definition) -> None:
+        service, start = self._service, self._kind_of_start(given)
+        now = service.machine.clock()
+
+        def admitted(guest: Guest) -> Guest:
+            if service.is_leaving:
+                raise ClusterError("the guest is protected, and the service corral-guests stops on this host")
+            # If a runner is on a host that is no member, the announced migration has failed, and this is a new start.
+            is_doubtful = start is Start.MIGRATION and not all(service.is_member(each.node) for each in guest.runners)
+            return rules.admitted(
+                guest, service.runner(now), Start.BY_HAND if is_doubtful else start, given, service.label
+            )
+
+        if (guest := await service.store.get(given.uuid)) is None:
+            return
+        if isinstance(guest, Guest):
+            admitted(guest)  # A refused start must leave no entry, and must not open the images of a running guest.
+            if reason := await self._fault_of_files(guest, given, start):
+                raise ClusterError(f"{reason} (docs/workloads/high-availability.md)")
+            service.local.note_start(given.uuid, given.name, service.runner(now))
+            await service.local.wait_guarded()
+        await service.change(given.uuid, admitted)
+        service.hypervisor.forget_last_run(given.name)
+
+    async def _fault_of_files(self, guest: Guest, given: Definition, start: Start) -> str:
+        """Returns a sentence about a file of the guest that may be outdated or is not on a datastore, or ""
+        (GUEST-4)."""
+        service, known = self._service, guest.definition
+        is_known = given.disks == known.disks
+        if is_known and not known.obstacle and (reason := await service.store.misplaced(known, service.local.places())):
+            return reason
+        if start is Start.MIGRATION:
+            return ""
+        files = replace(given, backing=known.backing if is_known else {}, backups=known.backups)
+        in_use = service.records.disks_beside(given.uuid)
+        if reason := await service.store.doubt(files, in_use):
+            return reason
+        places = {each.path: datastore for datastore, each in service.local.mounts.items()}
+        may_be_behind = guest.recorded_at and guest.home not in (0, service.me.node)
+        if may_be_behind:
+            return await service.store.late_overlay(guest, await service.store.sighting(guest.home), places, in_use)
+        return ""

@@ -1,0 +1,202 @@
+"""Judges again and again whether this host could start each guest, receive it, or send it to another host.
+
+The findings are part of the announcement of the host. They feed `corral health`, the placement and the drain. No check
+opens an image that is in use on another host, because that would take its lock.
+"""
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Callable, Mapping, Sequence
+from typing import Final, NamedTuple, final
+
+from corral import ClusterError
+from corral.guests.adapters.hypervisor import Hypervisor
+from corral.guests.adapters.store import Store
+from corral.guests.pure.records import (
+    CANNOT_RECEIVE,
+    CANNOT_SEND,
+    CANNOT_START,
+    TEXT_MAX,
+    UNCHECKED,
+    UNREACHED,
+    VERSION,
+    Copy,
+    Definition,
+    Finding,
+    Guest,
+    Host,
+    Records,
+)
+from corral.guests.serving.local import LocalHost
+from corral.guests.serving.recorder import Recorder
+from corral.snapshots import definition as definitions
+
+CHECK_S: Final = 300
+FAILED_S: Final = 30  # A check that has failed is repeated after this time, so that its warning ends soon.
+REACH_S: Final = 3600  # A connection by ssh is expensive, so one that works is tested less often.
+LOOK_S: Final = 5
+LIMIT_S: Final = 30
+TEXTS_MAX: Final = 100  # A host reports so many different reasons, so that its status stays small.
+TOO_MANY: Final = "it has too many snapshots and checkpoints for its record; delete some"
+NO_QEMU: Final = "it cannot find the QEMU of the guest {} by its pid file, so it could not halt that guest"
+MORE: Final = "the host has too many reasons to report them all; remove the others to see this one"
+
+
+class Scene(NamedTuple):
+    """The facts that the checks need from the service. `me` is the id of this node."""
+
+    me: int
+    records: Records
+    others: Mapping[int, Host]
+
+
+class Judgement(NamedTuple):
+    """The cached result of a check. It is valid until the time `until`, or until the inputs of the check differ from
+    `key`."""
+
+    key: object
+    until: float
+    reasons: dict[str, str]  # This has the text of each kind of finding.
+
+
+def all_know_rules(hosts: Mapping[int, Host]) -> bool:
+    """Returns whether the services of all these hosts are recent enough to keep every field of a guest's record."""
+    return all(each.version >= VERSION for each in hosts.values())
+
+
+@final
+class Checker:
+    """Checks whether this host could start, receive and send each protected guest. `scene` returns None while this host
+    cannot read the records."""
+
+    def __init__(
+        self,
+        hypervisor: Hypervisor,
+        store: Store,
+        local: LocalHost,
+        recorder: Recorder,
+        clock: Callable[[], float],
+        scene: Callable[[], Scene | None],
+    ) -> None:
+        self._hypervisor: Final = hypervisor
+        self._store: Final = store
+        self._local: Final = local
+        self._recorder: Final = recorder
+        self._clock: Final = clock
+        self._scene: Final = scene
+        self._guests: dict[str, Judgement] = {}
+        self._of_guests: tuple[Finding, ...] = ()
+        self._failure: tuple[Finding, ...] = ()
+        self._ways: dict[int, Judgement] = {}
+
+    @property
+    def findings(self) -> tuple[Finding, ...]:
+        ways = (Finding(*reason, node=node) for node, each in self._ways.items() for reason in each.reasons.items())
+        return *self._of_guests, *self._failure, *ways
+
+    async def watch_guests(self) -> None:
+        """Checks the guests until it is cancelled."""
+        while True:
+            try:
+                if scene := self._scene():
+                    async with asyncio.timeout(LIMIT_S):
+                        await self._check_guests(scene)
+                self._failure = ()
+            except (ClusterError, OSError) as error:
+                self._failure = (Finding(UNCHECKED, str(error)[:TEXT_MAX] or "libvirt or a datastore does not answer"),)
+            await asyncio.sleep(LOOK_S)
+
+    async def _check_guests(self, scene: Scene) -> None:
+        now, guests = self._clock(), scene.records.guests
+        common = self._local.usable_datastores, all_know_rules(scene.others)
+        keys = {
+            uuid: (guest.version, common)
+            for uuid, guest in guests.items()
+            if guest.may_use(scene.me) or guest.home == scene.me
+        }
+        known = {uuid: each for uuid, each in self._guests.items() if each.key == keys.get(uuid) and now < each.until}
+        if due := [guests[uuid] for uuid in keys if uuid not in known]:
+            for uuid, reasons in (await self._judge(scene, due)).items():
+                known[uuid] = Judgement(keys[uuid], now + (FAILED_S if reasons else CHECK_S), reasons)
+        if not due and len(known) == len(self._guests):
+            return
+        self._guests, names = known, defaultdict[tuple[str, str], list[str]](list)
+        for uuid in sorted(known):
+            for kind, text in known[uuid].reasons.items():
+                has_room = len(names) < TEXTS_MAX or (kind, text) in names
+                names[kind, text if has_room else MORE].append(guests[uuid].name)
+        self._of_guests = tuple(Finding(kind, text, tuple(each)) for (kind, text), each in names.items())
+
+    async def _judge(self, scene: Scene, guests: Sequence[Guest]) -> dict[str, dict[str, str]]:
+        found: dict[str, dict[str, str]] = {guest.uuid: {} for guest in guests}
+        for uuid, (to_start, to_receive) in (await self.lacks([each.definition for each in guests])).items():
+            found[uuid] |= {CANNOT_START: "; ".join(to_start), CANNOT_RECEIVE: to_receive}
+        own = [
+            each
+            for each in guests
+            if each.home == scene.me and self._local.mounts.keys() >= {*each.definition.datastores}
+        ]
+        if own:
+            in_use = scene.records.disks_beside("")
+            self._recorder.suspicious.update(await self._store.look_suspicious([g.definition for g in own], in_use))
+            copies = await self._hypervisor.copies({each.uuid: each.name for each in own})
+            for uuid in (uuid for uuid, copy in copies.items() if copy.live and self._local.misses_qemu(uuid)):
+                found[uuid][UNCHECKED] = NO_QEMU.format(scene.records.guests[uuid].name)
+            for uuid, reason in (await self.reasons_to_stay(list(copies.values()), scene.others)).items():
+                found[uuid][CANNOT_SEND] = reason
+        return {uuid: {kind: text[:TEXT_MAX] for kind, text in each.items() if text} for uuid, each in found.items()}
+
+    async def lacks(self, wanted: Sequence[Definition]) -> dict[str, tuple[list[str], str]]:
+        """Returns two results for each guest, by UUID: the reasons why this host could not start the guest, and the
+        reason why the guest could not migrate here. Raises ClusterError and OSError."""
+        found = await self._hypervisor.lacks(wanted)
+        lacking = {each.uuid: [*filter(None, map(self._local.lack_of, each.datastores))] for each in wanted}
+        uuids = {domain.name: uuid for uuid, domain in self._local.seen.domains.items()}
+        for each in (each for each in wanted if uuids.get(each.name, each.uuid) != each.uuid):
+            lacking[each.uuid].append("another guest has the same name")
+        reachable = [each for each in wanted if not lacking[each.uuid] and not each.obstacle]
+        for uuid, reason in (await self._store.all_misplaced(reachable, self._local.places())).items():
+            lacking[uuid] += filter(None, [reason])
+        return {uuid: ([*lacking[uuid], *to_start], to_receive) for uuid, (to_start, to_receive) in found.items()}
+
+    async def reasons_to_stay(self, copies: Sequence[Copy], others: Mapping[int, Host]) -> dict[str, str]:
+        """Returns for each running guest the reason why it could not migrate away, or "". Raises ClusterError and
+        OSError."""
+        running = [each.live for each in copies if each.live]
+        found = await self._hypervisor.migration_obstacles(running)
+        # The other guests must not wait for a datastore that hangs.
+        if with_media := [each for each in running if any(file.is_medium for file in definitions.files(each.xml))]:
+            reasons = await self._store.unshared_media(with_media, self._local.places())
+            found |= {uuid: reason for uuid, reason in reasons.items() if reason}
+        for live, _, packed, *_ in copies:
+            if live and len(packed) > definitions.PACKED_MAX:
+                found[live.uuid] = TOO_MANY
+            elif live and packed and not all_know_rules(others) and definitions.unpack(packed).snapshots:
+                found[live.uuid] = "it has snapshots, and a host runs an earlier corral-guests; restart that service"
+        return found
+
+    async def watch_hosts(self) -> None:
+        """Tests regularly whether this host can connect to the libvirt of each other host, because migrations need
+        that. It does so only while the cluster has a protected guest, and runs until it is cancelled."""
+        while True:
+            scene = self._scene()
+            others = (
+                {node: each for node, each in scene.others.items() if each.takes_guests}
+                if scene and scene.records.guests
+                else {}
+            )
+            self._ways = {node: each for node, each in self._ways.items() if node in others}
+            for node, host in others.items():
+                key, known = (host.uri, host.boot), self._ways.get(node)
+                if known is None or known.key != key or self._clock() >= known.until:
+                    reasons = {UNREACHED: error[:TEXT_MAX]} if (error := await self._reach(host.uri)) else {}
+                    self._ways[node] = Judgement(key, self._clock() + (2 * FAILED_S if reasons else REACH_S), reasons)
+            await asyncio.sleep(LOOK_S)
+
+    async def _reach(self, uri: str) -> str:
+        try:
+            async with asyncio.timeout(LIMIT_S):
+                await self._hypervisor.reach(uri)
+        except (ClusterError, TimeoutError) as error:
+            return f"{uri}: {str(error) or f'there is no answer within {LIMIT_S} s'}"
+        return ""

@@ -1,0 +1,361 @@
+"""The requests of `corral guest`, and their execution in the service of one host."""
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from functools import partial
+from typing import Final, Literal, final
+
+import msgspec
+from msgspec.structs import replace
+
+from corral import ClusterError
+from corral.guests.pure import intent as moves
+from corral.guests.pure import rules
+from corral.guests.pure.records import (
+    OVERLAY,
+    Copy,
+    Definition,
+    End,
+    Guest,
+    MoveOrder,
+    Replica,
+    Schedule,
+    Wanted,
+    sendable,
+)
+from corral.guests.serving.migration import Mover
+from corral.guests.serving.moves import GuestMoves
+from corral.guests.serving.service import Service
+from corral.guests.serving.snapshots import GuestSnapshots
+from corral.snapshots import definition as definitions
+from corral.snapshots import retention
+
+ENDING_S: Final = 15  # A start waits so long for the end of a guest that was told to stop.
+
+ENDED: Final = "no snapshot is sent to {} any more"
+
+
+class Request(msgspec.Struct, frozen=True):
+    """A request about the guest `name`. `check` and `protect` get its definition in `xml`. `node` is the destination of
+    a migration, or 0 if the service chooses one. `protect` and `rules` change `priority`, and also `apart` and `hosts`
+    unless they are None.
+
+    `take` and `restore` get the name of a `snapshot`, and `take` may get a rule in `keep`. With `force`, `schedule`
+    sets the `schedule`. `move` begins to carry out its `order`, and without one it only reports on the last move.
+    `vacate` moves the records away from the source of its `order`. `copy` makes the guest `new` from a `snapshot`.
+    `sent` records the `replica` that a command has made."""
+
+    verb: Literal[
+        "find",
+        "check",
+        "protect",
+        "unprotect",
+        "start",
+        "stop",
+        "migrate",
+        "drain",
+        "stay",
+        "rules",
+        "snapshot",
+        "merge",
+        "take",
+        "restore",
+        "copy",
+        "schedule",
+        "sent",
+        "move",
+        "abort",
+        "vacate",
+    ]
+    name: str = ""
+    xml: str = ""
+    priority: int = 0
+    node: int = 0
+    force: bool = False
+    apart: str | None = None
+    hosts: tuple[int, ...] | None = None
+    snapshot: str = ""
+    new: str = ""
+    keep: dict[str, int] | None = None
+    schedule: Schedule | None = None
+    order: MoveOrder | None = None
+    replica: Replica | None = None
+
+
+class Reply(msgspec.Struct, frozen=True):
+    """The answer to a Request: `lines` for the operator, or an `error`. Only `find` sets `xml` and `is_active`. `start`
+    sets `version` to that of the record which it has found. `move` sets `progress` until it has ended, and then
+    `version`."""
+
+    lines: list[str] = []
+    error: str = ""
+    xml: str = ""
+    is_active: bool = False
+    version: int = 0
+    progress: str = ""
+
+
+def _configured(request: Request, guest: Guest) -> Guest:
+    apart = guest.apart if request.apart is None else request.apart
+    hosts = guest.hosts if request.hosts is None else request.hosts
+    return replace(guest, priority=request.priority, apart=apart, hosts=hosts)
+
+
+@final
+class Requests:
+    """Carries out each verb of a Request in the method of that name."""
+
+    def __init__(self, service: Service) -> None:
+        self._service: Final = service
+        self._hypervisor: Final = service.hypervisor
+        self._store: Final = service.store
+        self.mover: Final = Mover(service)
+        self.snapshots: Final = GuestSnapshots(service)
+        self.moves = GuestMoves(service)
+
+    async def answer(self, data: bytes) -> bytes:
+        try:
+            request = msgspec.json.decode(data, type=Request)
+            reply = await getattr(self, f"_{request.verb}")(request)
+        except msgspec.DecodeError:
+            reply = Reply(error="the service does not know this request; restart it after an upgrade")
+        except ClusterError as error:
+            reply = Reply(error=sendable(str(error)))
+        except OSError as error:
+            reply = Reply(error=sendable(f"a datastore fails on {self._service.label(self._service.me.node)}: {error}"))
+        return msgspec.json.encode(reply)
+
+    async def _guest(self, name: str) -> Guest:
+        found = [guest for guest in (await self._store.read()).guests.values() if name in (guest.name, guest.uuid)]
+        if not found:
+            raise ClusterError("it is not protected, or its record is damaged; see `corral guest list`")
+        if found[1:]:
+            hosts = " and ".join(self._service.label(guest.home) for guest in found)
+            raise ClusterError(f"protected guests on {hosts} have this name; change one with `virsh domrename`")
+        return found[0]
+
+    async def _definition(self, name: str) -> tuple[Definition | None, bool]:
+        """Returns the definition of a guest in this libvirt, and whether it is active."""
+        names = {uuid: name for uuid, domain in (await self._hypervisor.domains()).items() if domain.name == name}
+        for live, stored, *_ in (await self._hypervisor.copies(names)).values():
+            return definitions.for_restart(live, stored) if live and stored else live or stored, live is not None
+        return None, False
+
+    async def _examine(self, definition: Definition) -> Definition:
+        return await self._store.examine(
+            definition, self._service.local.places(), self._service.records.disks_beside(definition.uuid)
+        )
+
+    async def _find(self, request: Request) -> Reply:
+        found, is_active = await self._definition(request.name)
+        return Reply(xml=found.xml if found else "", is_active=is_active)
+
+    async def _check(self, request: Request) -> Reply:
+        """Returns the reasons why this host could not run the guest."""
+        if problem := self._service.me.problem:
+            return Reply([problem])
+        found = await self._examine(definitions.parse(request.xml))
+        lines = [found.obstacle, *(await self._service.checker.lacks([found]))[found.uuid][0]]
+        if not found.datastores:
+            lines.append("it has no disk on a datastore")
+        if any(each.name == found.name and each.uuid != found.uuid for each in self._service.records.guests.values()):
+            lines.append("another protected guest has the same name")
+        return Reply([line for line in lines if line])
+
+    async def _protect(self, request: Request) -> Reply:
+        """Creates the record of a guest, or changes its settings. If the guest is active, the next step of the service
+        records that it runs here."""
+        found = await self._examine(definitions.parse(request.xml))
+        if not await self._store.replace(found.uuid, None, _configured(request, Guest(found, self._service.me.node))):
+            await self._service.change(found.uuid, partial(_configured, request))
+        await self._service.peers.notify()
+        return Reply()
+
+    async def _rules(self, request: Request) -> Reply:
+        """Changes the settings of a protected guest. That also works while its host is down."""
+        await self._service.change((await self._guest(request.name)).uuid, partial(_configured, request))
+        return Reply()
+
+    async def _unprotect(self, request: Request) -> Reply:
+        """Removes the record of a guest. The record may have the only valid definition, so the guest is first defined
+        on this host if necessary."""
+        lines, me = list[str](), self._service.me.node
+        if request.name in (await self._store.read()).damaged:
+            await self._store.replace(request.name, None, None)
+        else:
+            guest = await self._guest(request.name)
+            if self._service.is_member(guest.home):
+                moves.require_none(guest)
+            lines += [*moves.leftovers(guest), *map(ENDED.format, guest.targets)]
+            with self._service.recorder.skipping(guest.uuid):
+                domains = await self._hypervisor.domains()
+                is_foreign = guest.uuid not in domains or (domains[guest.uuid].end and guest.home != me)
+                if is_foreign:
+                    await self._service.recorder.install(guest, domains)
+                    lines.append(f"its last known definition is on {self._service.label(me)} now")
+                if guest.definition.snapshots and (is_foreign or guest.definition.lacks_snapshots):
+                    lines += await self._service.recorder.leave_snapshots(guest)
+                lines += ["its restore has not ended, so its disks may have different ages"] * bool(guest.restoring)
+                lines += [f"it may still run on {self._service.label(each.node)}" for each in guest.runners_beside(me)]
+                if not await self._store.replace(guest.uuid, guest, None):
+                    raise ClusterError("its state has just changed; try again")
+        await self._service.peers.notify()
+        return Reply(lines)
+
+    async def _start(self, request: Request) -> Reply:
+        await self._wait_for_end(await self._guest(request.name))
+        guest = await self._guest(request.name)
+        known = confirmed = guest.definition
+        if request.force:
+            confirmed = await self._store.confirmed(known, self._service.records.disks_beside(guest.uuid))
+        elif guest.wanted is not Wanted.ON and self._may_have_edit(guest):  # GUEST-4
+            raise ClusterError(
+                f"its definition is on {self._service.label(guest.home)}, whose service corral-guests cannot record an "
+                "edit now; see `corral health`. If the guest has got no edit, snapshot or commit there, use --force"
+            )
+
+        def started(guest: Guest) -> Guest:
+            if request.force:
+                runners = tuple(each for each in guest.runners if self._service.is_member(each.node))
+                is_same = guest.definition == known
+                guest = replace(guest, runners=runners, definition=confirmed if is_same else guest.definition)
+                guest = guest if runners else replace(guest, recorded_at=0)  # No overlay counts as late any more.
+            if guest.wanted is Wanted.ON:
+                return guest if guest.runners or guest.starter else replace(guest, attempts=())
+            return replace(guest, wanted=Wanted.ON, attempts=(), end=None, reason="")
+
+        return Reply(version=(await self._service.change(guest.uuid, started)).version)
+
+    async def _wait_for_end(self, guest: Guest) -> None:
+        """Waits until the record has the end of a guest that is stopping, because that end would undo a start."""
+        service = self._service
+
+        def has_stopped_here(guest: Guest) -> bool:
+            entry = service.local.entries.get(guest.uuid)
+            return bool(entry and entry.end is End.STOPPED and guest.runner_on(service.me.node))
+
+        if guest.wanted is Wanted.STOPPING and any(service.is_member(each.node) for each in guest.runners):
+            await service.settled(guest.uuid, lambda it: it.wanted is not Wanted.STOPPING, ENDING_S)
+        if not await service.settled(guest.uuid, lambda it: not has_stopped_here(it), ENDING_S):
+            raise ClusterError("it has just stopped, and that is not recorded yet; try again")
+
+    def _may_have_edit(self, guest: Guest) -> bool:
+        """Returns whether a stopped guest may have an edit that its record lacks. That is possible while the host with
+        its definition is a cluster member, but cannot write the records."""
+        service = self._service
+        if guest.runners or guest.definition.is_saved or not service.is_member(guest.home):
+            return False
+        home = {**service.peers.hosts, service.me.node: service.me}.get(guest.home)
+        return home is None or not home.has_records
+
+    async def _stop(self, request: Request) -> Reply:
+        """Stops a guest. The record is written first, so that the guest stays off even if its host fails now
+        (GUEST-3)."""
+        guest = await self._service.change((await self._guest(request.name)).uuid, rules.stopped)
+        domain = (await self._hypervisor.domains()).get(guest.uuid) if guest.runners else None
+        if domain and not domain.end:
+            await self._hypervisor.stop(guest.uuid, force=request.force)
+        return Reply()
+
+    async def _migrate(self, request: Request) -> Reply:
+        """Migrates a running guest. For a stopped one, only the definition moves."""
+        guest = await self._guest(request.name)
+        if request.node and not guest.runners:
+            return Reply([await self.mover.hand_over(guest, request.node)])
+        return Reply([await self.mover.migrate(guest, request.node)])
+
+    async def _drain(self, _request: Request) -> Reply:
+        return Reply([*filter(None, [await self.mover.drain()])])
+
+    async def _stay(self, request: Request) -> Reply:
+        """Lets a guest stay where it is after the maintenance of its former host."""
+        await self._service.change((await self._guest(request.name)).uuid, lambda guest: replace(guest, returns_to=0))
+        return Reply()
+
+    async def _take(self, request: Request) -> Reply:
+        return Reply(await self.snapshots.create(await self._guest(request.name), request.snapshot, request.keep))
+
+    async def _restore(self, request: Request) -> Reply:
+        return Reply(await self.snapshots.restore(await self._guest(request.name), request.snapshot))
+
+    async def _copy(self, request: Request) -> Reply:
+        return Reply(await self.snapshots.restore_as(await self._guest(request.name), request.snapshot, request.new))
+
+    async def _schedule(self, request: Request) -> Reply:
+        guest = await self._guest(request.name)
+        before = guest.targets
+        if request.force:
+            guest = await self._service.change(guest.uuid, lambda it: rules.scheduled(it, request.schedule))
+        ended = [ENDED.format(each) for each in before if each not in guest.targets]
+        if guest.schedule is None:
+            return Reply([f"the guest {guest.name} has no schedule", *ended])
+        every, rule = retention.period_text(guest.schedule.every), retention.text_of(guest.schedule.keep)
+        limit = f", at {guest.schedule.bandwidth / (1 << 20):,.2f} MiB/s at most" * bool(guest.schedule.bandwidth)
+        first = f"the guest {guest.name} gets a snapshot every {every} while it runs, and keeps {rule}"
+        if retention.is_spared(guest, self._service.machine.time_of_day()):
+            first += f"; for a day after its restore, none is deleted until {retention.SPARED_MAX} have expired"
+        return Reply([first, *(f"each snapshot is sent to {each}{limit}" for each in guest.schedule.send), *ended])
+
+    async def _sent(self, request: Request) -> Reply:
+        if result := request.replica:
+            await self._service.change((await self._guest(request.name)).uuid, lambda it: rules.sent(it, result))
+        return Reply()
+
+    async def _move(self, request: Request) -> Reply:
+        uuid = (await self._guest(request.name)).uuid
+        if request.order is not None:
+            self.moves.begin(uuid, request.order)
+        if isinstance(result := await self.moves.follow(uuid), str):
+            return Reply(progress=result)
+        return Reply(result, version=(await self._service.record(uuid)).version)
+
+    async def _vacate(self, request: Request) -> Reply:
+        return Reply(await self.moves.vacate(request.order) if request.order else [])
+
+    async def _abort(self, request: Request) -> Reply:
+        return Reply(await self.moves.abort((await self._guest(request.name)).uuid))
+
+    async def _disks(self, name: str) -> tuple[str, dict[str, str]]:
+        """Returns the UUID of a running guest, and the images that it writes to."""
+        guest = await self._guest(name)
+        live = (await self._hypervisor.copies({guest.uuid: guest.name})).get(guest.uuid, Copy(None, None)).live
+        if live is None:
+            raise ClusterError("it has just ended or migrated; try again when it runs")
+        return guest.uuid, live.disks
+
+    @asynccontextmanager
+    async def _suspended(self, uuid: str) -> AsyncIterator[None]:
+        """Keeps other hosts from restarting a guest until the service has recorded its new disks (GUEST-4)."""
+        service, me = self._service, self._service.me.node
+        obstacle = f"a snapshot of it is being made or merged on {service.label(me)}"
+
+        def suspended(guest: Guest) -> Guest:
+            moves.require_none(guest)
+            if not guest.runs_only_on(me):
+                raise ClusterError("the guest is off or is migrating; try again when it runs")
+            return rules.with_home(replace(guest, definition=replace(guest.definition, obstacle=obstacle)), me)
+
+        try:
+            with service.recorder.skipping(uuid):
+                await service.change(uuid, suspended)
+                yield
+        finally:
+            await service.peers.notify()
+        await service.settled(uuid, lambda guest: guest.definition.obstacle != obstacle)
+
+    async def _snapshot(self, request: Request) -> Reply:
+        uuid, disks = await self._disks(request.name)
+        if any(path.endswith(OVERLAY) for path in disks.values()):
+            raise ClusterError("it has a snapshot already; merge that one first, with --merge")
+        async with self._suspended(uuid):
+            await self._hypervisor.snapshot(uuid, {target: path + OVERLAY for target, path in disks.items()})
+        return Reply(list(disks.values()))
+
+    async def _merge(self, request: Request) -> Reply:
+        uuid, disks = await self._disks(request.name)
+        if not (overlays := {target: path for target, path in disks.items() if path.endswith(OVERLAY)}):
+            raise ClusterError("it has no snapshot of `corral guest snapshot`")
+        async with self._suspended(uuid):
+            for target, path in overlays.items():
+                await self._hypervisor.merge(uuid, target, path)
+        return Reply([path.removesuffix(OVERLAY) for path in overlays.values()])

@@ -1,0 +1,476 @@
+"""The service of one host. It passes the state of the guests and hosts to the engine, and carries out its decisions.
+
+Only `_restart` and the starts use the records. If their datastore hangs, the other loops go on, and send the testimony
+of this host to the other hosts, which then write the records for it.
+"""
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from contextlib import suppress
+from typing import Any, Final, final
+
+from msgspec.structs import replace
+
+import corral
+from corral.guests.adapters.hypervisor import Hypervisor
+from corral.guests.adapters.ledger import Ledger
+from corral.guests.adapters.store import Moved, Store
+from corral.guests.pure import rules, status
+from corral.guests.pure.engine import Facts, Plan, Restarter
+from corral.guests.pure.records import (
+    NAME,
+    OFF_PROOFS,
+    TEXT_MAX,
+    VERSION,
+    Domain,
+    End,
+    Finding,
+    Guest,
+    Host,
+    Records,
+    Runner,
+    Trail,
+    Wanted,
+)
+from corral.guests.serving.checks import Checker, Scene
+from corral.guests.serving.local import LocalHost, Machine, Observation
+from corral.guests.serving.peers import Peers
+from corral.guests.serving.recorder import Recorder
+
+IDLE_S: Final = 30  # The engine takes a step after this time, or after BUSY_S while a start is pending.
+BUSY_S: Final = 1
+STAMP_S: Final = 0.5
+STATE_S: Final = 5
+SETTLE_S: Final = 30
+CONFIRMED_S: Final = 5  # The keeper acts on a confirmation within this time.
+STUCK_S: Final = 10  # The datastore counts as hanging after this time.
+VALID_S: Final = 60
+SIGHTING_S: Final = 60
+TRIES: Final = 20  # A change of a record is repeated so often if other hosts change it too.
+REPORTERS: Final = 2
+NOT_READ: Final = "it has not read the records yet"
+
+log = logging.getLogger("corral.guests")
+
+
+async def _wait(event: asyncio.Event, seconds: float) -> None:
+    with suppress(TimeoutError):
+        async with asyncio.timeout(seconds):
+            await event.wait()
+    event.clear()
+
+
+@final
+class Service:
+    """Restarts protected guests, together with the services of the other hosts. `starting` has the guests that it is
+    starting now, and `incoming` has the time at which libvirt has announced each migration to this host. After a drain,
+    the host takes no guests until the time `drains_until`. The guests in `pausing` may be frozen or paused for a
+    snapshot, and a task is moving the files of those in `moving`."""
+
+    def __init__(
+        self, cluster: corral.Cluster, hypervisor: Hypervisor, store: Store, ledger: Ledger, machine: Machine
+    ) -> None:
+        self._cluster: Final = cluster
+        self.hypervisor: Final = hypervisor
+        self.store: Final = store
+        self.machine: Final = machine
+        self.local: Final = LocalHost(cluster, hypervisor, ledger, machine)
+        self.recorder: Final = Recorder(hypervisor, store, self.local, ledger)
+        self.checker: Final = Checker(hypervisor, store, self.local, self.recorder, machine.clock, self._scene)
+        self._due: Final = asyncio.Event()
+        self.wake: Final = self._due.set
+        self._stepped: Final = asyncio.Event()
+        self.joined: Final = asyncio.Event()
+        self.peers: Final = Peers(cluster, self.datastore, self._due.set)
+        self._engine: Final = Restarter()
+        self._tasks: Final = asyncio.TaskGroup()
+        self.records = Records({}, {})
+        self.drains_until = 0.0
+        self._members: corral.Members
+        self._publishing: asyncio.Task[None]
+        self._incarnation = 0
+        self._off: dict[int, int] = {}
+        self._fencing: set[int] = set()
+        self.starting: set[str] = set()
+        self.pausing: set[str] = set()
+        self.snapshot_findings: tuple[Finding, ...] = ()
+        self.moving: Final[set[str]] = set()
+        self.move_findings: tuple[Finding, ...] = ()
+        self.incoming: Final[dict[str, float]] = {}
+        self._error = NOT_READ
+        self._store_since: float | None = None  # The present call on the datastore began at this time.
+        self._guests: tuple[status.GuestStatus, ...] = ()
+        self.is_leaving = False
+        self._has_left = False
+        self._is_settled = False  # The last step has begun after `_has_left` was set, and has changed nothing.
+        self._is_watching = True
+
+    async def run(self, answer: Callable[[bytes], Coroutine[Any, Any, bytes]]) -> None:
+        """Runs until it is cancelled. `answer` returns the reply to a request of an operator."""
+        changes = self._cluster.changes()
+        while not self._incarnation:
+            self._saw(await anext(changes))
+        self.joined.set()
+        async with self._tasks as tasks:
+            self._publishing = tasks.create_task(self._publish())
+            loops = self._restart(), self._watch_libvirt(), self._watch_mounts(), self._watch_mount_table()
+            checks = self.local.retry_io(), self.checker.watch_guests(), self.checker.watch_hosts()
+            for loop in (*loops, *checks, self._store_sightings(), self.peers.run(answer)):
+                tasks.create_task(loop)
+            async for members in changes:
+                self._saw(members)
+            raise corral.NotMember("corrald has not come back")
+
+    def _saw(self, members: corral.Members) -> None:
+        self._members = members
+        incarnations = {node.id: node.incarnation for node in members.nodes if node.incarnation is not None}
+        self._incarnation = incarnations.get(members.me, self._incarnation)
+        self._engine.saw(incarnations, is_quorate=members.quorate)
+        self._note_fences(())
+        self._due.set()
+
+    def _note_fences(self, fences: Sequence[corral.Fenced]) -> None:
+        """Remembers the hosts that were switched off. A fenced incarnation that is a member was not (FENCE-32)."""
+        for fence in fences:
+            if fence.proof in OFF_PROOFS:
+                self._off[fence.node] = max(fence.incarnation, self._off.get(fence.node, 0))
+        for node in self._members.nodes:
+            if node.incarnation is not None and node.incarnation <= self._off.get(node.id, 0):
+                self._off.pop(node.id, None)
+
+    def label(self, node: int) -> str:
+        return next((each.name for each in self._members.nodes if each.id == node and each.name), f"node {node}")
+
+    def is_member(self, node: int) -> bool:
+        return any(each.id == node and each.incarnation is not None for each in self._members.nodes)
+
+    @property
+    def datastore(self) -> str:
+        """Returns the name of the datastore with the records."""
+        return self.local.trail[-1]
+
+    @property
+    def me(self) -> Host:
+        """Returns the state that this host announces to the others, without the report about its guests."""
+        return self._host(self._error_of_records())
+
+    @property
+    def _has_records(self) -> bool:
+        return not self._error_of_records() and self.store.mountpoint is not None
+
+    def _error_of_records(self) -> str:
+        is_stuck = self._store_since is not None and self.machine.clock() > self._store_since + STUCK_S
+        return self._error or f"its mount of {self.datastore} does not answer" * is_stuck
+
+    def _host(self, error: str) -> Host:
+        now, node, local = self.machine.clock(), self._members.me, self.local
+        others = sum(each.memory for uuid, each in local.seen.domains.items() if uuid not in self.records.guests)
+        own = next((each.address for each in self._members.nodes if each.id == node), "").rpartition(":")[0]
+        address, chores = self.machine.address or own, self.snapshot_findings + self.move_findings
+        return Host(
+            node, self.machine.boot, self._incarnation, self.machine.memory - others, local.usable_datastores,
+            self.machine.uri or f"qemu+ssh://{address}/system", address, next(local.problems(), error),
+            is_away=local.state.standby or self.is_leaving or now < self.drains_until,
+            records=self.datastore, has_records=not error and self.store.mountpoint is not None, trail=local.trail,
+            version=VERSION, findings=(*local.findings(), *self.recorder.findings, *self.checker.findings, *chores),
+        )  # fmt: skip
+
+    def _scene(self) -> Scene | None:
+        return Scene(self._members.me, self.records, self.peers.hosts) if self._has_records else None
+
+    def runner(self, since: float) -> Runner:
+        ends_after = self.local.promise.ends_after * self._is_watching
+        return Runner(self._members.me, self.machine.boot, self._incarnation, since, ends_after, self._is_watching)
+
+    def guest_changed(self, uuid: str, end: End | None) -> None:
+        """Handles libvirt's event that a guest has ended. An `end` of None means that it has started or resumed."""
+        self.local.note_end(uuid, end)
+        self._due.set()
+        self._stepped.set()
+
+    async def _watch_libvirt(self) -> None:
+        stamp = None
+        while True:
+            if stamp != (stamp := self.hypervisor.stamp()):
+                self._due.set()
+            await asyncio.sleep(STAMP_S)
+
+    async def _publish(self) -> None:
+        """Keeps the announcement and the status of this host up to date."""
+        published: tuple[status.HostStatus | None, float] = None, 0
+        looked_at = -float(STATE_S)
+        while True:
+            try:
+                now = self.machine.clock()
+                if now >= looked_at + STATE_S or (now >= looked_at + BUSY_S and not self.me.takes_guests):
+                    looked_at = now
+                    await self._look(self.local.read_state)
+                testimony = None if self._has_records else await self.local.testify()
+                await self.peers.announce(replace(me := self.me, testimony=testimony))
+                shown = status.HostStatus(me, self.peers.pid, self._guests if me.has_records else ())
+                if me.problem and (published[0] is None or me.problem != published[0].host.problem) and not me.is_away:
+                    log.warning("this host takes no guests: %r", me.problem)
+                if shown != published[0] or self.machine.clock() >= published[1] + VALID_S / 3:
+                    await self._cluster.set_status(NAME, status.pack(shown), valid=VALID_S)
+                    published = shown, self.machine.clock()
+            except corral.ClusterError as error:
+                log.warning("the status of this host is not renewed: %s", error)
+                await asyncio.sleep(STATE_S)
+            await _wait(self._stepped, STATE_S if self.me.takes_guests else 2 * BUSY_S)
+
+    async def _watch_mounts(self) -> None:
+        while True:
+            with suppress(corral.ClusterError):  # corrald may be unable to read the mount tables while a disk hangs.
+                await self.local.read_state()
+                async for _ in self._cluster.mount_changes():
+                    await self._look(self.local.find_mounts)
+                    self._stepped.set()
+            await asyncio.sleep(BUSY_S)
+
+    async def _watch_mount_table(self) -> None:
+        while True:
+            await asyncio.sleep(STATE_S)
+            if self.local.needs_mounts():
+                with suppress(corral.ClusterError):
+                    await self._look(self.local.find_mounts)
+
+    async def _store_sightings(self) -> None:
+        """Regularly stores which images are in use here, so that an unused overlay of one blocks no restart. A failed
+        write is harmless, because the earlier sighting stays true."""
+        while True:
+            await asyncio.sleep(SIGHTING_S)
+            if self.recorder.sighting.images and self._has_records:
+                with suppress(OSError):
+                    await self.store.write_sighting(self._members.me, self.recorder.sighting)
+
+    async def _look(self, observe: Callable[[], Awaitable[None]]) -> None:
+        """Calls `observe`, and requests a step of the engine if the state of this host has changed."""
+        before = self.me, self.local.promise.ends_after, self.store.mountpoint
+        await observe()
+        if self.local.state.standby:
+            self.drains_until = 0  # The host takes guests again as soon as it is resumed.
+        self._find_records(self.peers.trail)
+        if before != (self.me, self.local.promise.ends_after, self.store.mountpoint) or self.recorder.suspicious:
+            self._due.set()
+
+    def _find_records(self, trail: Trail) -> None:
+        """Points the store at the records. If `trail` is newer than the known one, they have moved (MOVE-4)."""
+        if len(trail) > len(self.local.trail):
+            self.local.note_trail(trail)
+            self.peers.datastore = self.datastore
+        mount = self.local.mounts.get(self.datastore)
+        is_used = mount is not None and (not self.local.state.standby or self.local.entries)
+        self.store.use(mount.path if mount and is_used else None, self.local.trail)
+
+    # -- the steps of the engine
+
+    async def _restart(self) -> None:
+        while True:
+            is_busy, self._store_since = False, self.machine.clock()
+            try:
+                if self.store.mountpoint is None:
+                    self._error = NOT_READ
+                else:
+                    is_busy = await self._step()
+            except Moved as moved:
+                self._find_records(moved.trail)
+                self._due.set()
+            except (OSError, corral.ClusterError) as error:
+                self._error = f"it cannot use the records on {self.datastore}: {error}"
+                is_busy = True
+            self._store_since = None
+            self._stepped.set()
+            await _wait(self._due, BUSY_S if is_busy else IDLE_S)
+
+    async def _step(self) -> bool:
+        """Runs one step of the engine, and returns whether the next one should follow soon. libvirt is asked after the
+        records are read, and a change is stored only if its record is still the same. So no observation overwrites a
+        newer one."""
+        read_at, starting, had_left = self.machine.clock(), frozenset(self.starting), self._has_left
+        records = self.records = await self.store.read()
+        if self._members.active and self._engine.needs_write(records.guests.values()):
+            await self.store.write_mark()
+            self._engine.wrote(self.machine.clock())
+        self._store_since = None
+        seen = await self.local.observe()
+        self._store_since = self.machine.clock()
+        time_of_day = self.machine.time_of_day()  # The definitions may lack any change after this time (GUEST-4).
+        found = await self.recorder.definitions(self._members.me, records, seen, time_of_day)
+        await self._note_running(records, seen)
+        now = self.machine.clock()
+        host, members, fences = await self._cluster.host(), await self._cluster.members(), await self._cluster.fences()
+        self._note_fences(fences)
+        is_current = host.has_lease and members.active and self._members.active and members.epoch == self._members.epoch
+        if await self._judge_halted(records, read_at, fences, is_current=is_current):
+            return True
+        me = replace(self._host(error=""), testimony=seen.testimony)
+        facts = Facts(
+            now, time_of_day, is_current, me, self.runner(now), self.peers.hosts, records.guests,
+            seen.domains, found, self._off, starting, self.recorder.migrating, self.label,
+        )  # fmt: skip
+        plan = self._engine.step(facts)
+        await self._carry_out(plan, facts)
+        self._error = ""
+        if seen.testimony is not None:
+            self.local.follow(records, read_at, me.node, seen.testimony.active)
+        self._is_settled = had_left and not plan.changes
+        if not plan.changes or not self._guests:
+            self._guests = self._statuses(records, plan)
+        for uuid in self.incoming.keys() & seen.domains.keys():
+            if self.hypervisor.is_defined(seen.domains[uuid].name):  # That migration has only defined the guest.
+                del self.incoming[uuid]
+        await self.recorder.remove_copies(me.node, records, seen, self.starting)
+        return plan.is_busy or bool(self.local.promise.halted)
+
+    async def _note_running(self, records: Records, seen: Observation) -> None:
+        """Adds the protected guests that have started without the hook to the local ledger, and waits for the watchdog.
+        The keeper must be able to halt a guest before other hosts rely on that."""
+        entries, boot = self.local.entries, self.machine.boot
+        active = (uuid for uuid, domain in seen.domains.items() if not domain.end and uuid in records.guests)
+        for uuid in [each for each in active if each not in entries or entries[each].boot != boot]:
+            self.local.note_start(uuid, seen.domains[uuid].name, self.runner(self.machine.clock()))
+        if any(entry.boot == boot for entry in entries.values()):
+            await self.local.wait_guarded()
+
+    async def _judge_halted(
+        self, records: Records, read_at: float, fences: Sequence[corral.Fenced], *, is_current: bool
+    ) -> bool:
+        """Kills each halted guest that another host may have started, and lets the keeper resume the others (GUEST-7).
+        Returns whether it has tried to write a record.
+
+        Before a guest resumes, its record is written with a new version, so that a delayed takeover by another host
+        fails. A guest that is no longer protected resumes only if this host has stayed a member, and so still has the
+        locks of its images."""
+        me, has_written = self._members.me, False
+        self.local.note_incarnation(self._incarnation)
+        for uuid, name in self.local.promise.halted.items():
+            guest, entry = records.guests.get(uuid), self.local.entries.get(uuid)
+            if uuid in records.damaged or entry is None:
+                continue
+            if read_at < max(entry.since, self.local.confirmations.get(uuid, entry.since)) + CONFIRMED_S:
+                continue  # These records may be older than its start, or the keeper is about to continue it.
+            own = None if guest is None else guest.runner_on(me)
+            if guest is not None and (own is None or own.boot != self.machine.boot):
+                self.local.kill(name, "another host may have started it")
+            elif own is None and self._incarnation > max(entry.incarnation, self.local.unhalted_in):
+                self.local.kill(name, "this host has left the cluster meanwhile, so another one may have started it")
+            elif own and any(each.node == me and each.incarnation >= own.incarnation for each in fences):
+                self.local.kill(name, "this host was fenced")
+            elif is_current:
+                began = self._store_since = self.machine.clock()
+                if await self.store.replace(uuid, guest, guest):
+                    self.local.note_confirmed(uuid, began)
+                has_written = True
+        return has_written
+
+    async def _carry_out(self, plan: Plan, facts: Facts) -> None:
+        for old, new in plan.changes:
+            self._store_since = self.machine.clock()
+            if not await self.store.replace(old.uuid, old, new):
+                break
+            if new.reason != old.reason and new.reason:
+                log.warning("the guest %r does not run: %r", new.name, new.reason)
+            if new.starter == facts.me.node and new.uuid not in facts.starting:
+                self.starting.add(new.uuid)
+                self._tasks.create_task(self._start(new, facts.domains))
+        if plan.changes:
+            await self.peers.notify()
+        for node in sorted(plan.fences.keys() - self._fencing):
+            self._fencing.add(node)
+            self._tasks.create_task(self._fence(node, plan.fences[node]))
+
+    def targets_of(self, guest: Guest) -> tuple[str, ...]:
+        """Returns the targets to which this host sends the snapshots of a guest."""
+        is_own = guest.targets and rules.sending_host(guest, (self.me, *self.peers.hosts.values())) == self.me.node
+        return guest.targets if is_own else ()
+
+    def _statuses(self, records: Records, plan: Plan) -> tuple[status.GuestStatus, ...]:
+        """Returns the status of each guest. Only the REPORTERS hosts with the lowest ids report these, so that the
+        statuses of a large cluster stay small."""
+        if sum(node < self._members.me and host.has_records for node, host in self.peers.hosts.items()) >= REPORTERS:
+            return ()
+        found = [
+            status.status_of(guest, plan.waits.get(uuid, ""), self.label) for uuid, guest in records.guests.items()
+        ]
+        for uuid, error in records.damaged.items():
+            found.append(status.GuestStatus(uuid, "damaged", risk=f"its record cannot be used: {error}"))
+        return tuple(found)
+
+    async def _start(self, guest: Guest, domains: Mapping[str, Domain]) -> None:
+        me = self._members.me
+        log.info("starting the guest %r", guest.name)
+        try:
+            if guest.home == me and guest.uuid not in domains and guest.definition.snapshots:
+                await self.change(guest.uuid, rules.lacking_snapshots)
+            if guest.home != me or guest.uuid not in domains:
+                await self.recorder.install(guest, domains)
+            await self.hypervisor.start(guest.uuid, from_disk=guest.home != me)
+        except (corral.ClusterError, OSError) as error:
+            reason = f"it has failed to start on {self.label(me)}: {error}"[:TEXT_MAX]
+            log.error("the guest %r does not run: %r", guest.name, reason)
+            with suppress(OSError, corral.ClusterError):
+                await self._record_failure(guest, reason)
+        finally:
+            self.starting.discard(guest.uuid)
+            self._due.set()
+
+    async def _record_failure(self, started: Guest, reason: str) -> None:
+        def explained(guest: Guest) -> Guest:
+            is_meant = guest.attempts == started.attempts and guest.wanted in (Wanted.ON, Wanted.FAILED)
+            return replace(guest, end=End.FAILED, reason=reason) if is_meant else guest
+
+        # A libvirt that has restarted meanwhile does not know that the start has failed.
+        if (entry := self.local.entries.get(started.uuid)) and entry.end in (None, End.UNKNOWN):
+            self.local.note_end(started.uuid, End.FAILED)
+        await self.change(started.uuid, explained)
+
+    async def _fence(self, node: int, incarnation: int) -> None:
+        """Requests the fence of a host that has left the cluster unfenced, for example in a planned restart that never
+        ends."""
+        with suppress(corral.ClusterError):
+            earlier = await self._cluster.fences()
+            await self._cluster.fence(node, "it has left the cluster with protected guests")
+            later = set(await self._cluster.fences()) - set(earlier)
+            if any(each.node == node and each.proof in OFF_PROOFS for each in later):
+                self._off[node] = max(incarnation, self._off.get(node, 0))
+        self._due.set()
+        await asyncio.sleep(VALID_S)
+        self._fencing.discard(node)
+
+    async def record(self, uuid: str) -> Guest:
+        """Reads the present record of a guest. Raises ClusterError and OSError."""
+        if not isinstance(guest := await self.store.get(uuid), Guest):
+            raise corral.ClusterError(f"its record cannot be used: {guest or 'the guest is not protected'}")
+        return guest
+
+    async def change(self, uuid: str, changed: Callable[[Guest], Guest]) -> Guest:
+        """Applies a function to the present record of a guest, and stores its result. Raises ClusterError and
+        OSError."""
+        for _ in range(TRIES):
+            guest = await self.record(uuid)
+            if (new := changed(guest)) == guest or await self.store.replace(uuid, guest, new):
+                await self.peers.notify()
+                return new
+        raise corral.Busy("other hosts change its record all the time; try again")
+
+    async def settled(self, uuid: str, is_done: Callable[[Guest], bool], seconds: int = SETTLE_S) -> bool:
+        """Waits until the record of a guest satisfies `is_done`, or is gone. Returns False if `seconds` pass first."""
+        for _ in range(10 * seconds):
+            if not isinstance(guest := await self.store.get(uuid), Guest) or is_done(guest):
+                return True
+            await asyncio.sleep(0.1)
+        return False
+
+    async def leave(self, *, is_empty: bool) -> None:
+        """Prepares the end of the service, and returns when the keeper may disarm its watchdog. With `is_empty`, the
+        guests have left a host that shuts down. Otherwise they go on, and their records note that this host no longer
+        halts them when it is isolated."""
+        self.is_leaving = True
+        self._is_watching, self._has_left = is_empty, True
+        while self.local.entries and (not self._is_settled or self.local.promise.halted):
+            self._due.set()
+            await asyncio.sleep(BUSY_S / 4)
+        if not self.local.entries:
+            self._publishing.cancel()
+            await self._cluster.set_status(NAME, None)

@@ -1,0 +1,375 @@
+"""Makes, restores and schedules the snapshots of protected guests, in the service of one host.
+
+SNAP-5  All disks in the snapshot of a guest have one moment. The guest goes on afterwards, also if its service fails.
+"""
+
+import asyncio
+import zlib
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager, suppress
+from functools import partial
+from typing import Final, final
+from uuid import uuid4
+
+from msgspec.structs import replace
+
+from corral import Busy, ClusterError
+from corral.guests.adapters import guestfiles, pause
+from corral.guests.adapters.pause import Pause
+from corral.guests.adapters.threads import Threads
+from corral.guests.pure import intent as moves
+from corral.guests.pure import rules
+from corral.guests.pure.records import NO_SNAPSHOT, PAUSED, Definition, Guest, Records, Restoring, Schedule, Wanted
+from corral.guests.serving.chores import LOOK_S, Chores, catching_bugs
+from corral.guests.serving.service import Service
+from corral.snapshots import restoring, retention
+from corral.snapshots.draft import Draft, Source
+from corral.snapshots.manifest import Consistency, Manifest
+from corral.snapshots.subject import GUEST, Subject
+
+CATCH_UP_S: Final = 1  # The clones catch up for so long with the writes that a freeze causes.
+PAUSE_S: Final = 20  # A guest is continued after this time, and its snapshot is discarded.
+RETRY_S: Final = 300  # A scheduled snapshot that has failed is tried again after this time at the latest.
+LATE_S: Final = 900  # A scheduled snapshot is overdue if it takes longer.
+LATE: Final = f"its scheduled snapshot has waited for {LATE_S} s for a datastore or for other snapshots"
+STANDS: Final = "it may still be frozen or paused for a snapshot, so check its qemu-guest-agent"
+SCHEDULED_MAX: Final = 2  # A host makes so many scheduled snapshots at a time.
+SHOWN: Final = 3  # The record lists so many snapshots.
+WORKS_MAX: Final = 16  # Further requests are refused, so that those for other commands still get their turns.
+CLOSE_S: Final = 2 * pause.AGENT_S + PAUSE_S
+
+
+@final
+class Work:
+    """One operation on the snapshots of a guest. It has a thread of its own for the files, so that a datastore that
+    hangs cannot keep the guest paused, and no late call follows the release of the lock."""
+
+    def __init__(self, service: Service, uuid: str) -> None:
+        self.subject: Final = Subject(GUEST + uuid, service.local.working())
+        self.in_thread: Final = Threads(1)
+        self.files: Final = guestfiles.GuestFiles(self.subject, service.local.places())
+
+    async def sources(self, definition: Definition, *, skips_missing: bool = False) -> list[Source]:
+        return await self.in_thread(self.files.sources)(definition, skips_missing=skips_missing)
+
+    @asynccontextmanager
+    async def draft(self, sources: Sequence[Source], name: str, rule: retention.Rule | None) -> AsyncIterator[Draft]:
+        draft = await self.in_thread(Draft)(self.subject, sources, name, rule)
+        try:
+            await self.in_thread(draft.prepare)(sources)
+            yield draft
+        finally:
+            await self.in_thread(draft.close)()
+
+
+@final
+class GuestSnapshots:
+    """The methods for requests return sentences for the operator, and raise ClusterError and OSError."""
+
+    def __init__(self, service: Service) -> None:
+        self._service: Final = service
+        self._due: Final[dict[str, tuple[Schedule, float]]] = {}  # Each guest has the time of its next snapshot.
+        self._chores: Final = Chores(service)
+        self._scheduled: Final = asyncio.Semaphore(SCHEDULED_MAX)
+        self._working: Final[set[str]] = set()
+        self._pausing: Final[set[str]] = set()  # A task is pausing or continuing these guests.
+        self._is_closed = False
+
+    @asynccontextmanager
+    async def _work(self, uuid: str) -> AsyncIterator[Work]:
+        if uuid in self._working or len(self._working) >= WORKS_MAX:
+            raise Busy("other commands or a schedule work on its snapshots, or wait for a datastore; try again later")
+        work = Work(self._service, uuid)
+        self._working.add(uuid)
+        try:
+            with catching_bugs(uuid):
+                yield work
+        finally:
+            await work.in_thread(work.subject.unlock)()
+            self._working.discard(uuid)
+
+    @contextmanager
+    def _paused(self, uuid: str) -> Iterator[None]:
+        """Keeps a guest from migrating during the block, and afterwards while it may still be frozen or paused."""
+        self._pausing.add(uuid)
+        self._service.pausing.add(uuid)
+        try:
+            yield
+        finally:
+            self._pausing.discard(uuid)
+            self._service.pausing = self._pausing | pause.unfinished()
+
+    def _runs_here(self, guest: Guest) -> bool:
+        return guest.runs_only_on(self._service.me.node)
+
+    # --- creating
+
+    async def create(self, guest: Guest, name: str, rule: retention.Rule | None) -> list[str]:
+        if guest.restoring:
+            raise ClusterError(rules.RESTORING)
+        moves.require_none(guest)
+        if guest.definition.obstacle:
+            raise ClusterError(f"{guest.definition.obstacle}; remove that cause first")
+        if guest.runners and not self._runs_here(guest):
+            raise ClusterError("it is starting or migrating; try again when it runs")
+        if rule and guest.schedule:
+            rule = retention.united(rule, guest.schedule.keep)
+        async with self._work(guest.uuid) as work:
+            sources = await work.sources(guest.definition)
+            await work.in_thread(work.subject.lock)({each.datastore for each in sources})
+            if not guest.runners:
+                return await self._of_stopped(work, guest, sources, name, rule)
+            async with work.draft(sources, name, rule) as draft:
+                consistency, remark = await self._finish_running(work, draft, guest.definition, sources)
+                return await self._commit(work, draft, guest, consistency) + remark
+
+    async def _of_stopped(
+        self, work: Work, guest: Guest, sources: list[Source], name: str, rule: retention.Rule | None
+    ) -> list[str]:
+        async with work.draft(sources, name, rule) as draft:
+            await work.in_thread(draft.finish)(sources)
+            if (
+                not guest.restoring and await self._service.record(guest.uuid) != guest
+            ):  # Each start changes the record.
+                raise ClusterError("it was started or changed during the snapshot; try again")
+            consistency: Consistency = "crash" if guest.definition.is_saved or guest.end else "off"
+            return await self._commit(work, draft, guest, consistency)
+
+    async def _commit(self, work: Work, draft: Draft, guest: Guest, consistency: Consistency) -> list[str]:
+        lines = await work.in_thread(draft.commit)(guest.name, consistency, guest.definition)
+
+        def noted(now: Guest) -> Guest:
+            made, is_unchanged = (int(draft.time), draft.name), now == guest and not guest.runners
+            return replace(now, snapshots=(*now.snapshots, made)[-SHOWN:], captured_at=made[0] * is_unchanged)
+
+        if not guest.restoring:  # The state that a restore discards is not sent.
+            with suppress(ClusterError, OSError):  # The snapshot exists in any case.
+                await self._service.change(guest.uuid, noted)
+        return lines
+
+    async def _finish_running(
+        self, work: Work, draft: Draft, definition: Definition, sources: list[Source]
+    ) -> tuple[Consistency, list[str]]:
+        """Takes the files in one pause. Returns the consistency, and a sentence if the guest could not be frozen."""
+        service, uuid = self._service, definition.uuid
+        await _wait_while(lambda: uuid in self._pausing, 2 * pause.AGENT_S)  # A thaw waits for a silent agent.
+        if (
+            uuid in service.recorder.migrating | service.recorder.busy | service.moving | self._pausing
+            or self._is_closed
+        ):
+            raise ClusterError("it is migrating, or another command works on it; try again")
+        guest, in_thread, was_frozen = Pause(service.hypervisor, uuid), Threads(1), False
+        with self._paused(uuid):
+            try:
+                reason = await in_thread(guest.freeze)()
+                async with asyncio.timeout(PAUSE_S):
+                    await work.in_thread(draft.prepare)(sources, CATCH_UP_S)
+                    live = await in_thread(guest.begin)()
+                    present = await work.sources(definition)
+                    is_same = all(each.is_written for each in {*present} ^ {*sources})
+                    if not is_same or live.mirrors or not live.disks.items() <= definition.disks.items():
+                        raise ClusterError("its disks have just changed; try again")
+                    await work.in_thread(draft.finish)(present)
+                    await in_thread(guest.check)()
+            except TimeoutError:
+                raise ClusterError(f"libvirt or a datastore has not answered in {PAUSE_S} s") from None
+            finally:
+                try:
+                    was_frozen = await in_thread(guest.end)()
+                except ClusterError as error:
+                    reason = f"{error}; the guest may stay frozen or paused meanwhile, which `corral health` reports"
+                    self._chores.report(PAUSED, uuid, f"{STANDS}: {error}")
+        return "frozen" if was_frozen else "crash", [f"the snapshot does not count as frozen: {reason}"] * bool(reason)
+
+    async def _release(self, uuid: str) -> None:
+        """Resumes and thaws a guest for which that has failed, or whose snapshot has ended with the service."""
+        if uuid not in self._pausing:
+            with self._paused(uuid):
+                hypervisor = self._service.hypervisor
+                guest, domain = Pause(hypervisor, uuid), (await hypervisor.domains()).get(uuid)
+                await Threads(1)(guest.forget if domain is None or domain.end else guest.end)()
+
+    # --- restoring
+
+    async def restore(self, guest: Guest, name: str) -> list[str]:
+        """Restores a stopped guest to the snapshot `name`. Its record announces that first, which prevents a start, and
+        lets any other host finish the restore (SNAP-2)."""
+        async with self._work(guest.uuid) as work:
+            await work.in_thread(work.subject.lock)(work.subject.mounts.keys() & guest.definition.datastores)
+            with suppress(restoring.Unfinishable):
+                await self._settle_restore(work, guest.uuid)
+            manifest = await work.in_thread(work.subject.find)(name)
+            intent = Restoring(restoring.new_id(), manifest.datastores)
+            for datastore in intent.datastores:
+                await work.in_thread(work.subject.mountpoint)(datastore)
+            guest = await self._service.change(guest.uuid, partial(rules.restoring, intent=intent))
+            try:
+                await work.in_thread(restoring.forget)(work.subject)
+                lines = await self._stage(work, guest, manifest, intent.id)
+            except Exception:
+                with suppress(restoring.Unfinishable):
+                    await self._settle_restore(work, guest.uuid)
+                raise
+            if not await self._settle_restore(work, guest.uuid):
+                raise ClusterError("its record was replaced during the restore, which has changed nothing; try again")
+            return lines
+
+    async def restore_as(self, original: Guest, snapshot: str, name: str) -> list[str]:
+        """Makes a stopped, protected guest from a snapshot. Its record comes first, so any host can finish or undo the
+        rest. The original guest may run."""
+        service, uuid = self._service, str(uuid4())
+
+        def announced(records: Records) -> Guest:
+            if any(each.name == name for each in records.guests.values()):
+                raise ClusterError(f"a protected guest has the name {name} already; choose another one")
+            assert manifest.definition is not None
+            return Guest(manifest.definition, 0, original.priority, hosts=original.hosts, restoring=intent)
+
+        async with self._work(uuid) as work:
+            origin = Subject(GUEST + original.uuid, work.subject.mounts)
+            found = await work.in_thread(origin.find)(snapshot)
+            intent = Restoring(restoring.new_id(), found.datastores, is_new=True)
+            await work.in_thread(work.subject.lock)(intent.datastores)
+            manifest, places = await work.in_thread(work.files.second_guest)(found, name, uuid)
+            await service.store.decide(announced)
+            try:
+                await work.in_thread(restoring.stage)(
+                    work.subject, manifest, places, intent.id, check=lambda: None, definition=manifest.definition,
+                    backing=guestfiles.new_names(manifest, places), origin=origin,
+                )  # fmt: skip
+            finally:
+                await self._settle_restore(work, uuid)
+        return [f"the guest {name} is made from the snapshot {found.name}; it is off, and its network is disconnected"]
+
+    async def _stage(self, work: Work, guest: Guest, manifest: Manifest, restore_id: str) -> list[str]:
+        """Makes the snapshot of the present state, and the clones that will replace the files."""
+        files, in_thread, records = work.files, work.in_thread, await self._service.store.read()
+        others = [each.definition for each in records.guests.values() if each.uuid != guest.uuid]
+        present = await work.sources(guest.definition, skips_missing=True)
+        # The guest may have lost its TPM since, but the state can have no other place.
+        present += {*await in_thread(files.tpm_sources)(manifest.definition or guest.definition)} - {*present}
+        places = await in_thread(files.new_places)(manifest, present, others, restore_id)
+        moved, check = guestfiles.new_names(manifest, places), partial(files.require_unlocked, places.values())
+        await in_thread(check)()
+        with restoring.explaining_safety():
+            name = restoring.safety_name(restore_id)
+            lines = await self._of_stopped(work, guest, present, name, None) if present else []
+        await in_thread(restoring.stage)(
+            work.subject, manifest, places, restore_id, check=check,
+            definition=await in_thread(files.restored)(manifest, moved, guest.name),
+            backing=moved,
+        )  # fmt: skip
+        kept = (f"{it.named} stays, and the guest uses {moved[it.path]}" for it in manifest.items if it.path in moved)
+        return [*lines, f"the snapshot {manifest.name} is restored", *kept]
+
+    async def _settle_restore(self, work: Work, uuid: str) -> bool:
+        """Completes or undoes the restore that the record announces, and returns whether it has completed it. The
+        caller has the lock. Raises Unfinishable, and the guest then cannot start before another restore."""
+        service, subject, definition = self._service, work.subject, None
+        if (intent := (await self._service.record(uuid)).restoring) is not None:
+            for datastore in intent.datastores:
+                await work.in_thread(subject.mountpoint)(datastore)  # The note is on one of them.
+            try:
+                note = await work.in_thread(restoring.pending)(subject)
+            except restoring.Unfinishable:
+                note = None
+            if note and note.id == intent.id and note.inodes is not None and note.definition:
+                replacing = replace(intent, is_replacing=True)
+                await service.change(uuid, lambda guest: replace(guest, restoring=guest.restoring and replacing))
+                await work.in_thread(restoring.complete)(subject)
+                in_use = service.records.disks_beside(uuid)
+                definition = await service.store.examine(note.definition, service.local.places(), in_use)
+            elif intent.is_replacing:
+                raise restoring.Unfinishable("its note is missing or damaged, or a later restore has failed")
+            elif intent.is_new:
+                await work.in_thread(restoring.forget)(subject)
+                await service.store.replace(uuid, await service.record(uuid), None)
+                await service.peers.notify()
+                return False
+            await service.change(
+                uuid, partial(rules.restored, definition=definition, now=service.machine.time_of_day())
+            )
+        await work.in_thread(restoring.forget)(subject)
+        return definition is not None
+
+    async def _finish_restore(self, uuid: str) -> None:
+        """Ends a restore whose host has failed. A host that is still at work has the lock."""
+        with suppress(Busy):
+            async with self._work(uuid) as work:
+                intent = (await self._service.record(uuid)).restoring
+                if intent and work.subject.mounts.keys() >= {*intent.datastores}:
+                    await work.in_thread(work.subject.lock)(intent.datastores, 0)
+                    await self._settle_restore(work, uuid)
+
+    # --- the schedule, and the work that a failure has left
+
+    async def run(self) -> None:
+        """Runs until it is cancelled."""
+        service, start = self._service, self._chores.start
+        while True:
+            guests, now = service.records.guests, service.machine.clock()
+            service.pausing = self._pausing | pause.unfinished()
+            wanted = {(PAUSED, uuid) for uuid in service.pausing}
+            for kind, uuid in wanted:
+                start(kind, uuid, self._release, STANDS)
+            for guest in [each for each in guests.values() if each.schedule or each.restoring]:
+                wanted.add((NO_SNAPSHOT, guest.uuid))
+                if guest.restoring:
+                    start(NO_SNAPSHOT, guest.uuid, self._finish_restore, "it cannot start")
+                elif not guest.schedule or not self._is_scheduled_here(guest):
+                    wanted.discard((NO_SNAPSHOT, guest.uuid))
+                elif (due := self._due.get(guest.uuid)) is None or due[0] != guest.schedule or now >= due[1]:
+                    start(NO_SNAPSHOT, guest.uuid, self._follow_schedule, "its scheduled snapshot has failed")
+                    if now > self._due.setdefault(guest.uuid, (guest.schedule, now))[1] + LATE_S:
+                        self._chores.report(NO_SNAPSHOT, guest.uuid, LATE)
+            for uuid in [each for each in self._due if (NO_SNAPSHOT, each) not in wanted]:
+                del self._due[uuid]
+            service.snapshot_findings = self._chores.keep(wanted)
+            await asyncio.sleep(LOOK_S)
+
+    def _is_scheduled_here(self, guest: Guest) -> bool:
+        """A stopped guest gets one more snapshot if its schedule sends it, so that the replicas get its last state."""
+        if guest.wanted is Wanted.OFF and not guest.runners:
+            is_settled = guest.home and not guest.moving  # Otherwise its record would change during the snapshot.
+            return bool(is_settled and not guest.captured_at and self._service.targets_of(guest))
+        return self._runs_here(guest)
+
+    async def _follow_schedule(self, uuid: str) -> None:
+        """Makes a snapshot unless this period has one. The periods of each guest begin at another time."""
+        machine = self._service.machine
+        async with self._scheduled:
+            guest = await self._service.record(uuid)
+            if (schedule := guest.schedule) is None or not self._is_scheduled_here(guest):
+                return
+            now, wait = machine.time_of_day(), float(min(schedule.every, RETRY_S))
+            began = now - (now + zlib.crc32(uuid.encode())) % schedule.every
+            try:
+                async with self._work(uuid) as work:
+                    snapshots = (await work.in_thread(work.subject.listing)()).snapshots
+                    automatic = [each for each in snapshots if each.is_automatic and each.time <= now]
+                    made = [each for each in automatic if began <= each.time]
+                    owed = len(retention.expired(snapshots, schedule.keep, automatic[-1])) if automatic else 0
+                    prunes = retention.may_prune(guest, owed, now)
+                    # The next snapshot may not delete these: it can lack the space, or find the guest off again.
+                    if prunes and owed and (not made or made[-1].consistency == "off" or owed >= retention.SPARED_MAX):
+                        await work.in_thread(work.subject.lock)()
+                        latest = await self._service.record(uuid)  # An operator may have acted meanwhile.
+                        if prunes := latest.schedule == schedule and retention.may_prune(latest, owed, now):
+                            await work.in_thread(work.subject.prune)(schedule.keep, automatic[-1])
+                if not made:
+                    await self.create(guest, "", schedule.keep if prunes else retention.ALL)
+                wait = min(schedule.every, began + schedule.every - machine.time_of_day())
+            finally:
+                self._due[uuid] = schedule, machine.clock() + wait
+
+    async def close(self) -> None:
+        """Returns when no guest is paused for a snapshot any more, or after CLOSE_S. No further pause begins."""
+        self._is_closed = True
+        await _wait_while(lambda: bool(self._pausing), CLOSE_S)
+
+
+async def _wait_while(condition: Callable[[], bool], seconds: int) -> None:
+    for _ in range(10 * seconds):
+        if not condition():
+            return
+        await asyncio.sleep(0.1)

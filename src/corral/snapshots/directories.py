@@ -1,0 +1,172 @@
+"""Makes and restores the snapshots of a directory. All functions block, and raise ClusterError and OSError."""
+
+import hashlib
+import os
+import signal
+import subprocess
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager, suppress
+from pathlib import Path
+from typing import Final
+
+from corral import ClusterError
+from corral.guests import hook
+from corral.snapshots import restoring, retention
+from corral.snapshots.draft import FILES_MAX, Draft, Source
+from corral.snapshots.durable import write_durably
+from corral.snapshots.subject import Subject
+
+COMMAND_S: Final = 300
+AFTER_S: Final = 600  # The command of --after begins at the latest so long after that of --before.
+MIXED: Final = "mixed"  # This file of a subject outlasts the note of a restore that cannot be completed.
+CATCH_UP_S: Final = 1
+POLL_S: Final = 0.005  # A guest may stand still meanwhile.
+SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+INTERRUPTED: Final = "a restore of it was interrupted; repeat `corral snapshot restore`"
+
+
+def subject_of(path: str, mounts: Mapping[str, str]) -> Subject:
+    """Returns the subject of a directory on one of these datastores. The directory need not exist."""
+    base = Path(os.path.realpath(path))
+    found = [(mountpoint, name) for name, mountpoint in mounts.items() if base.is_relative_to(mountpoint)]
+    if not found:
+        raise ClusterError(f"{path} is on no datastore that works on this host; see `corral datastore list`")
+    mountpoint, datastore = max(found)
+    if (relative := base.relative_to(mountpoint)).parts[:1] in ((), (hook.SNAPSHOTS,), (hook.DIRECTORY,)):
+        raise ClusterError(f"{path} is a whole datastore, or belongs to corral; name a directory of images")
+    key = f"directory-{hashlib.sha256(os.fsencode(relative)).hexdigest()[:32]}"
+    return Subject(key, {datastore: mountpoint}, relative)
+
+
+def _sources(subject: Subject) -> list[Source]:
+    """Returns the regular files in the directory and below it."""
+    (datastore,), found, waiting = subject.mounts, [], [subject.original()]
+    while waiting:
+        with os.scandir(waiting.pop()) as entries:
+            for entry in entries:
+                if entry.is_dir(follow_symlinks=False):
+                    waiting.append(Path(entry.path))
+                elif entry.is_file(follow_symlinks=False) and not entry.name.startswith(restoring.HIDDEN):
+                    found.append(Source(os.path.relpath(entry.path, subject.original()), datastore))
+                if len(found) > FILES_MAX:
+                    raise ClusterError(f"it has more than {FILES_MAX} files; name the directory of one guest")
+    return sorted(found)
+
+
+def _wait(option: str, shell: "subprocess.Popen[bytes]", interruptions: Sequence[int] = ()) -> None:
+    """Waits for the command of `option`, and raises ClusterError if it fails. After COMMAND_S, or when a signal appears
+    in `interruptions`, its process group is killed, so that no child acts after the next command."""
+    deadline = time.monotonic() + COMMAND_S
+    with shell:
+        while shell.poll() is None and not interruptions and time.monotonic() < deadline:
+            time.sleep(POLL_S)
+        if (status := shell.returncode) is None or interruptions:
+            with suppress(ProcessLookupError):
+                os.killpg(shell.pid, signal.SIGKILL)
+    if interruptions:
+        raise KeyboardInterrupt
+    if status is None:
+        raise ClusterError(f"the command of {option} has not ended in {COMMAND_S} s")
+    if status:
+        raise ClusterError(f"the command of {option} has failed with the status {status}")
+
+
+@contextmanager
+def _noting_signals() -> Iterator[list[int]]:
+    """Yields a list that collects the signals which arrive within the block. They raise no KeyboardInterrupt there,
+    because an exception inside Popen could leave a child process that nothing ends."""
+    arrived: list[int] = []
+    handlers = {number: signal.signal(number, lambda got, _: arrived.append(got)) for number in SIGNALS}
+    try:
+        yield arrived
+    finally:
+        for number, handler in handlers.items():
+            signal.signal(number, handler)
+
+
+@contextmanager
+def _between(before: str, after: str) -> Iterator[None]:
+    """Runs the shell commands `before` and `after` around the block. A separate shell waits on a pipe to run `after`.
+    So that command also runs if this process hangs for AFTER_S, or if it is killed and `before` has ended."""
+    if not before and not after:
+        yield
+        return
+    script, deadline = f'timeout {AFTER_S} head -n 1 >/dev/null; exec sh -c "$0"', time.monotonic() + AFTER_S
+    waiting = subprocess.Popen(["sh", "-c", script, after], 0, stdin=subprocess.PIPE, stdout=2, start_new_session=True)
+    assert waiting.stdin is not None
+    try:
+        with _noting_signals() as arrived:
+            # Only the outer shell keeps the pipe, because the command may leave a child behind.
+            keeping = ["sh", "-c", '(exec sh -c "$0" >&2); exit $?', before]
+            first = subprocess.Popen(keeping, stdout=waiting.stdin, start_new_session=True)
+            _wait("--before", first, arrived)
+        yield
+        if time.monotonic() > deadline:
+            raise ClusterError(f"the last step has taken {AFTER_S} s, so --after has not waited for it")
+    finally:
+        with _noting_signals():  # No signal ends this command, because it probably continues a guest.
+            with suppress(BrokenPipeError), waiting.stdin:
+                waiting.stdin.write(b"\n")
+            _wait("--after", waiting)
+
+
+def _take(subject: Subject, name: str, rule: retention.Rule | None, before: str = "", after: str = "") -> list[str]:
+    with closing(Draft(subject, sources := _sources(subject), name, rule)) as draft:
+        draft.prepare(sources)
+        with _between(before, after):
+            if before:
+                draft.prepare(_sources(subject), CATCH_UP_S)
+            draft.finish(_sources(subject))
+        (mountpoint,) = subject.mounts.values()
+        return draft.commit(str(subject.original().relative_to(mountpoint)), "commands" if before else "each file")
+
+
+def is_being_restored(subject: Subject) -> bool:
+    return bool(restoring.notes(subject)) or any((place / MIXED).exists() for _, place in subject.places())
+
+
+def create(subject: Subject, name: str, rule: retention.Rule | None, before: str, after: str) -> list[str]:
+    """Makes a snapshot. The shell commands `before` and `after` run around its last step, and `after` also follows a
+    failure of that step or of `before`. There is no snapshot if either fails."""
+    if not subject.original().is_dir():
+        raise ClusterError("it is no directory")
+    subject.lock(subject.mounts)
+    if is_being_restored(subject):
+        raise ClusterError(INTERRUPTED)
+    return _take(subject, name, rule, before, after)
+
+
+def restore(subject: Subject, name: str, require_unused: Callable[[Sequence[Path]], None]) -> list[str]:
+    """Gives the files of a snapshot their content again. `require_unused` raises ClusterError if a program has one of
+    these files open."""
+
+    def check(paths: Sequence[str]) -> None:
+        require_unused([subject.original(path) for path in paths if subject.original(path).is_file()])
+
+    subject.lock(subject.mounts)
+    manifest, lines = subject.find(name), []
+    check(paths := [item.path for item in manifest.items])
+    if not subject.original().is_dir():
+        raise ClusterError("it is no directory any more; make it again, with its owner and its permissions")
+    restore_id, present = restoring.new_id(), [each.path for each in _sources(subject)]
+    if present:  # This comes first, because a guest may have run since an interrupted restore.
+        with restoring.explaining_safety():
+            lines += _take(subject, restoring.safety_name(restore_id) + f"-{MIXED}" * is_being_restored(subject), None)
+    mixed = subject.place(manifest.datastore) / MIXED
+    try:
+        if interrupted := restoring.pending(subject):
+            check(interrupted.paths)
+            if restoring.complete(subject):
+                lines.append(f"the interrupted restore of {interrupted.snapshot} is completed")
+    except restoring.Unfinishable:
+        write_durably(mixed, b"")
+    restoring.forget(subject)
+    try:
+        restoring.stage(subject, manifest, dict(zip(paths, paths, strict=True)), restore_id, check=lambda: check(paths))
+    finally:
+        restoring.complete(subject)
+    mixed.unlink(missing_ok=True)
+    restoring.forget(subject)
+    newer = [f"{subject.original(path)} is newer than the snapshot, and stays" for path in present if path not in paths]
+    return [*lines, f"the snapshot {manifest.name} is restored", *newer]

@@ -1,0 +1,143 @@
+"""Answers one sender, which it does not trust. It needs neither root nor a cluster. All functions block.
+
+A sender starts this module as a program for a target on its own machine.
+"""
+
+import os
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Final
+
+from corral import ClusterError
+from corral.guests.pure.records import sendable
+from corral.snapshots.durable import sync_directory
+from corral.snapshots.manifest import Item
+from corral.snapshots.replicas import content, expiry, points
+from corral.snapshots.replicas.incoming import Incoming
+from corral.snapshots.replicas.link import Disconnected, Link, WrongBase, frame, required
+from corral.snapshots.replicas.messages import (
+    Ask,
+    Begin,
+    Changes,
+    Done,
+    Failed,
+    File,
+    Hashes,
+    Hello,
+    Start,
+    State,
+    Verify,
+    Working,
+)
+from corral.snapshots.subject import try_lock
+
+LOCK_S: Final = 30
+SKEW_S: Final = 86400
+SKEW: Final = "the clocks of this host and of the receiver differ by more than a day, so old points stay; set them"
+COPIES: Final = "the receiver had to copy the last point; on corral, XFS and Btrfs, points share their blocks"
+
+
+def serve(directory: Path, link: Link) -> bool:
+    """Returns False after an error, which goes to the sender."""
+
+    def working(text: str) -> None:
+        link.write(frame(Working(sendable(text))))
+
+    try:
+        link.greet()
+        with _subject(directory, hello := link.expect(Hello), tell := content.seldom(working)) as subject:
+            _serve_request(subject, link, tell, hello)
+    except (ClusterError, OSError) as error:
+        advice = f"; check the free space and the permissions of {directory}" * isinstance(error, OSError)
+        with suppress(ClusterError, OSError):
+            link.write(frame(Failed(sendable(f"{error}{advice}"), isinstance(error, WrongBase))))
+        return False
+    return True
+
+
+@contextmanager
+def _subject(directory: Path, hello: Hello, tell: content.Tell) -> Iterator[Path]:
+    if not directory.is_dir():
+        raise ClusterError(f"the directory {directory} does not exist; mount its filesystem, or make it")
+    if hello.has_sent and not (directory / points.RULE).exists():  # This may be an empty mount point.
+        raise ClusterError(
+            f"{directory} has lost its file {points.RULE}; mount its filesystem, or write {expiry.DEFAULT} into that "
+            "file to begin again"
+        )
+    with suppress(FileExistsError), (directory / points.RULE).open("xb", 0) as rule:
+        rule.write(f"{expiry.DEFAULT}\n".encode())
+        os.fsync(rule.fileno())
+    (subject := directory.resolve() / hello.key).mkdir(0o700, exist_ok=True)
+    sync_directory(directory)
+    with (subject / "lock").open("ab") as lock:
+        deadline = time.monotonic() + LOCK_S
+        while hello.locks and not try_lock(lock.fileno(), 0.1):
+            if time.monotonic() > deadline:
+                raise ClusterError("another sender is connected for these snapshots; try again when it has ended")
+            tell("waits for another sender of these snapshots")
+        yield subject
+
+
+def _prune(subject: Path, known: list[points.Point], hello: Hello) -> str:
+    """Returns a warning, or "". A point must be too old by both clocks, so one false clock deletes nothing."""
+    try:
+        points.prune(subject, known, min(now := time.time(), hello.time))
+    except (ClusterError, OSError) as error:
+        advice = f"; check {subject}, and remove {points.EXPIRED!r} there as root" * isinstance(error, OSError)
+        return sendable(f"the receiver deletes no old points: {error}{advice}")
+    return SKEW * (abs(now - hello.time) > SKEW_S)
+
+
+def _serve_request(subject: Path, link: Link, tell: content.Tell, hello: Hello) -> None:
+    known = points.points_in(subject)
+    last, doubts = known[-1] if known else None, points.doubts(subject)
+    is_intact = last is not None and not doubts and last.is_intact()
+    path, snapshot = (sendable(str(last.path)), last.snapshot) if last else ("", "")
+    order = last.note.manifest.order if last and snapshot else 0
+    partial = points.Point(subject / points.INCOMING).snapshot
+    # The point before a damaged one may be the last good one.
+    warning = _prune(subject, known if is_intact else known[:-1], hello) if hello.locks else ""
+    try:
+        link.send(State(path, snapshot, is_intact, partial, order, warning, points.DISPUTED in doubts))
+        request = link.receive()
+    except Disconnected:
+        return  # The sender wanted only the state.
+    if not hello.locks:
+        request = required(request, Verify)
+        if (point := next((it for it in reversed(known) if it.snapshot == request.snapshot), None)) is None:
+            raise ClusterError("it has no point of this snapshot")
+        point.verify(tell, request.digests)
+        link.send(Done(sendable(str(point.path))))
+        return
+    manifest = required(request, Begin).manifest
+    incoming = Incoming(subject, manifest, last, tell, is_intact=is_intact)
+    try:
+        for item in manifest.items:
+            _receive_file(link, incoming, item)
+        if is_intact and points.doubts(subject):
+            raise WrongBase("a check has found damage in a point meanwhile")
+    except WrongBase:
+        points.doubt(subject)
+        raise
+    made = incoming.commit(points.next_name(known))
+    for kind in doubts:
+        (subject / kind).unlink()
+    link.send(Done(sendable(str(made)), [COPIES] * incoming.has_copied))
+
+
+def _receive_file(link: Link, incoming: Incoming, item: Item) -> None:
+    with incoming.file(item, link.expect(File)) as file:
+        link.send(Start(file.done, file.content))
+        while file.done < file.end:
+            if isinstance(message := link.receive(), Ask):
+                link.send(Hashes(file.hashes_of(message.ranges)))
+            else:
+                file.apply(required(message, Changes))
+                incoming.checkpoint(item, file)
+
+
+if __name__ == "__main__":
+    sys.exit(not serve(Path(sys.argv[1]), Link(0, 1)))

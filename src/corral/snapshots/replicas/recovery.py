@@ -1,0 +1,253 @@
+"""Makes a guest or a directory from clones of a point. All functions block, and raise ClusterError and OSError.
+
+A point is not trusted (REPL-3). The clones are checked in a directory to which no other user has access.
+"""
+
+import os
+import re
+import shutil
+import subprocess
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path, PurePath
+from typing import Final, NamedTuple, final
+from uuid import UUID, uuid4
+from xml.etree.ElementTree import Element, tostring
+
+from corral import ClusterError
+from corral.snapshots import definition as definitions
+from corral.snapshots import identity, qcow2
+from corral.snapshots.definition import TPM_STATE
+from corral.snapshots.durable import sync_directory
+from corral.snapshots.manifest import Item
+from corral.snapshots.replicas import content, screening
+from corral.snapshots.replicas.messages import KEY
+from corral.snapshots.replicas.points import FILES, Point
+from corral.snapshots.subject import opened
+
+VIRSH_S: Final = 120
+XML: Final = "recovered.xml"
+# These parts describe one run on another host, and libvirt makes them again. Each is a parent and its children.
+OF_A_RUN: Final = (
+    (".", "seclabel[@type='dynamic']"),
+    ("devices/disk", "backingStore"),
+    ("devices/*[@type='pty']", "source"),
+    ("devices/channel[@type='unix']/target[@name='org.qemu.guest_agent.0']/..", "source"),
+)
+
+
+class Order(NamedTuple):
+    """The files go to the new directory `to`. A guest is defined in the libvirt at `uri`. With a `name` it gets a new
+    identity. `is_quick` leaves out the comparison with the hashes, and `is_trusted` allows access to the host."""
+
+    to: Path
+    name: str = ""
+    uri: str = "qemu:///system"
+    is_quick: bool = False
+    is_trusted: bool = False
+
+
+def virsh(uri: str, *words: str) -> str:
+    command = ["virsh", "--connect", uri, *words]
+    try:
+        done = subprocess.run(command, capture_output=True, text=True, errors="replace", timeout=VIRSH_S, check=False)
+    except FileNotFoundError:
+        raise ClusterError("this machine has no virsh; recover the guest on a host with libvirt") from None
+    except subprocess.TimeoutExpired:
+        raise ClusterError(f"libvirt has not answered in {VIRSH_S} s") from None
+    if done.returncode:
+        raise ClusterError(f"libvirt reports: {' '.join(done.stderr.split())}")
+    return done.stdout
+
+
+@final
+class Recovery:
+    def __init__(self, point: Point, order: Order, tell: content.Tell) -> None:
+        self._point: Final = point
+        self._order: Final = order
+        self._tell: Final = content.seldom(lambda text: tell(f"this host {text}"))
+        self._manifest: Final = point.note.manifest
+        self._lines: Final[list[str]] = []
+        self._directories: Final = [order.to]
+        self._places: Final = {item.path: order.to / item.path for item in self._manifest.items}
+
+    def run(self) -> list[str]:
+        """Returns sentences for the operator. An error before the last step leaves nothing."""
+        to = self._order.to
+        if any(each == self._point.path or re.fullmatch(KEY, each.name) for each in Path(os.path.realpath(to)).parents):
+            raise ClusterError(f"{to} could be deleted together with a point; choose a directory outside the points")
+        if self._manifest.definition is None:
+            if self._order.name:
+                raise ClusterError("--as is for a guest, and this point has a directory")
+            images = (each for each in self._places.values() if each.suffix in (".qcow2", ".vmdk"))
+            self._make_files([(str(each), each.suffix[1:]) for each in images])
+            return [f"the files of the snapshot {self._manifest.name} are in {to}"]
+        root = self._definition(self._manifest.definition.xml)
+        self._make_files([*_images_of(root)], tostring(root))
+        try:
+            virsh(self._order.uri, "define", str(to / XML))
+        except ClusterError as error:
+            raise ClusterError(f"{error}; the files are ready, so correct {to / XML} and use `virsh define`") from None
+        state = "it is off, and its network is disconnected" if self._order.name else "it is off"
+        name = root.findtext("name")
+        return [*self._lines, f"the guest {name} is defined from the snapshot {self._manifest.name}; {state}"]
+
+    def _refuse(self, objections: Iterator[str]) -> None:
+        if not self._order.is_trusted and (found := [*dict.fromkeys(objections)]):
+            raise ClusterError(
+                f"this point could give a guest access to this host, by {', '.join(found)}. If all that is intended, "
+                "add --trust"
+            )
+
+    # --- the definition
+
+    def _definition(self, xml: str) -> Element:
+        order, root = self._order, definitions.renamed(xml, str)
+        old = root.findtext("uuid", "")
+        if order.name:
+            identity.renew(root, order.name, str(uuid4()))
+        name, uuid = _identity_of(root)
+        if name in virsh(order.uri, "list", "--all", "--name").splitlines():
+            raise ClusterError(f"libvirt has a guest {name} already; choose another name with --as")
+        if uuid in virsh(order.uri, "list", "--all", "--uuid").split():
+            raise ClusterError(f"libvirt has a guest with the UUID {uuid} already; make a second one with --as")
+        for parents, children in OF_A_RUN:
+            for parent in root.findall(parents):
+                identity.remove(parent, children)
+                parent.attrib.pop("tty", None)
+        own = self._place_files(root, f"{TPM_STATE}/{old}", Path(TPM_STATE, uuid))
+        self._refuse(screening.objections(root, own))
+        return root
+
+    def _place_files(self, root: Element, old_state: str, new_state: Path) -> set[str]:
+        """Chooses the places of the files, writes them into the XML, and returns those that it may name."""
+        to, items, places = self._order.to, self._manifest.items, self._places
+        states, own = {old_state: new_state}, set()
+        for index, source in enumerate(root.iterfind("devices/tpm/backend/source[@path]")):
+            states[source.attrib["path"]] = to / f"tpm-state-{index}"
+            source.set("path", str(to / f"tpm-state-{index}"))
+            own.add(source.attrib["path"])
+        of_tpm = {
+            item.path: new / PurePath(os.path.normpath(item.link or item.named)).relative_to(old)
+            for item in items
+            for old, new in states.items()
+            if old.startswith("/") and PurePath(os.path.normpath(item.link or item.named)).is_relative_to(old)
+        }
+        top = os.path.commonpath([os.path.dirname(each) for each in places.keys() - of_tpm.keys()] or [""])
+        places.update({path: of_tpm.get(path) or to / PurePath(path).relative_to(top) for path in places})
+        self._directories.extend([new_state] * any(each.is_relative_to(new_state) for each in places.values()))
+        names = {name: str(places[it.path]) for it in items if it.path not in of_tpm for name in (it.named, it.link)}
+        names.pop("", None)
+        for disk in root.iterfind("devices/disk/source[@file]/.."):
+            source = disk.findall("source[@file]")[0]
+            if source.attrib["file"] not in names and disk.get("device") in ("cdrom", "floppy"):
+                self._lines.append(f"the medium {source.attrib['file']} is not in the point, and is ejected")
+                disk.remove(source)
+        for drive in (each for each in root.iterfind("devices/disk") if each.find("source") is None):
+            drive.set("type", "file")
+        for nvram in root.iterfind("os/nvram"):
+            if (text := (nvram.text or "").strip()) and text not in names:
+                nvram.text = str(to / f"{uuid4().hex[:8]}.nvram")  # libvirt makes it at the first start.
+                own.add(nvram.text)
+        definitions.rename(root, lambda path: names.get(path, path))
+        return own | {*names.values()}
+
+    # --- the files
+
+    def _hidden(self, place: Path) -> Path:
+        """Returns the path of a file or a directory until all are complete."""
+        top = next(each for each in self._directories if place.is_relative_to(each))
+        return top.with_name(f".{top.name}.recovering") / place.relative_to(top)
+
+    def _make_files(self, images: list[tuple[str, str]], xml: bytes = b"") -> None:
+        with ExitStack() as undoing:
+            for directory in self._directories:
+                if os.path.ismount(directory):
+                    raise ClusterError(f"{directory} is a mount point; name a new directory below it")
+                if os.path.lexists(directory) and (directory.is_symlink() or any(directory.iterdir())):
+                    if directory == self._order.to:
+                        raise ClusterError(f"{directory} exists; move it away, or choose another directory")
+                    raise ClusterError(
+                        f"{directory} has the TPM state of this guest already; rehearse with --as, or move that state "
+                        "away if no host has the guest any more"
+                    )
+                for parent in (each for each in reversed(directory.parents) if not each.exists()):
+                    parent.mkdir(exist_ok=True)
+                    parent.chmod(0o755)  # The user of QEMU needs access, whatever the umask is.
+                try:
+                    (hidden := self._hidden(directory)).mkdir(0o700)
+                except FileExistsError:
+                    raise ClusterError(f"another recovery uses {hidden}; remove it if that one has ended") from None
+                undoing.callback(shutil.rmtree, hidden, ignore_errors=True)
+            for item in self._manifest.items:
+                self._clone(item)
+            self._refuse(self._outside(images))
+            if xml:
+                with open(
+                    os.open(self._hidden(self._order.to / XML), os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb"
+                ) as file:
+                    file.write(xml)
+            for directory in reversed(self._directories):
+                for each, _, _ in os.walk(self._hidden(directory), topdown=False):
+                    os.chmod(each, 0o755)
+                    sync_directory(Path(each))
+                undoing.callback(shutil.rmtree, self._hidden(directory).rename(directory), ignore_errors=True)
+                sync_directory(directory.parent)
+            undoing.pop_all()
+
+    def _clone(self, item: Item) -> None:
+        (path := self._hidden(self._places[item.path])).parent.mkdir(parents=True, exist_ok=True)
+        with self._point.open(FILES, item.path) as source:
+            content.duplicate(source, path, self._tell)
+        with opened(path) as file:
+            if not self._order.is_quick:
+                try:
+                    self._point.check(item, file, self._tell)
+                except ClusterError as error:
+                    raise ClusterError(f"{error}; take another point, or accept this one with --quick") from None
+            if os.geteuid() == 0:
+                os.fchown(file, item.owner.uid % (1 << 32), item.owner.gid % (1 << 32))
+            above = (self._manifest.directories.get(str(each)) for each in PurePath(item.path).parents)
+            is_private = item.is_written or any(each and not each.mode & 0o001 for each in above)
+            os.fchmod(file, item.owner.mode & (0o660 if is_private else 0o664))
+            os.fsync(file)
+
+    def _outside(self, images: list[tuple[str, str]]) -> Iterator[str]:
+        """Yields a phrase for each way in which these images, with their formats, lead to other files. A guest can
+        write the header of an image that is also its raw disk."""
+        own, formats = {*map(str, self._places.values())}, dict[str, str]()
+        for place, kind in images:  # The list grows.
+            if formats.get(place, kind) != kind or kind not in ("raw", "qcow2"):
+                yield f"the format {kind} of {place}"
+            elif kind == "qcow2" and place in own - formats.keys():
+                if qcow2.has_data_file(path := str(self._hidden(Path(place)))):
+                    yield f"the data file of {place}"
+                elif name := (facts := qcow2.facts(path)).get("backing-filename"):
+                    below = os.path.normpath(os.path.join(os.path.dirname(place), name))
+                    plain = os.path.relpath(below, os.path.dirname(place))  # QEMU would follow a link on a detour.
+                    is_plain = name == f"./{plain}" or (name in (plain, below) and ":" not in name)
+                    if below in own and is_plain and Path(below).is_relative_to(self._order.to):
+                        images.append((below, facts.get("backing-filename-format", "unknown")))
+                    else:
+                        yield f"the backing file {name} of {place}"
+            formats[place] = kind
+
+
+def _identity_of(root: Element) -> tuple[str, str]:
+    try:
+        (name,), (uuid,) = (["".join(each.itertext()) for each in root.findall(tag)] for tag in ("name", "uuid"))
+        identity.check_name(name)
+        return name, str(UUID(uuid))
+    except ValueError:
+        raise ClusterError("the definition in this point has no valid name and UUID; take another point") from None
+
+
+def _images_of(root: Element) -> Iterator[tuple[str, str]]:
+    """Yields the path and the format of each file that QEMU opens as an image."""
+    for disk in root.iterfind("devices/disk"):
+        for kind in {each.get("type", "raw") for each in disk.iterfind("driver")} or {"raw"}:
+            yield from ((each.attrib["file"], kind) for each in disk.iterfind("source[@file]"))
+    for nvram in root.iterfind("os/nvram"):
+        kinds = {each.attrib["format"] for each in root.iterfind("os/*[@format]")} or {"raw"}
+        paths = (nvram.text or "").strip(), *(each.attrib["file"] for each in nvram.iterfind("source[@file]"))
+        yield from ((path, kind) for path in paths if path for kind in kinds)

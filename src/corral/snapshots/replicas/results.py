@@ -1,0 +1,66 @@
+"""The results of the transfers of directories, for health and the metrics. This is pure code.
+
+A directory has no record as a protected guest has. So the command that sends it sets a permanent status, one for each
+directory and target.
+"""
+
+import hashlib
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from typing import Final
+
+import msgspec
+
+from corral.guests.pure.records import TEXT_MAX, Replica
+
+PREFIX: Final = "corral:replica:"
+UNWATCHED_MAX: Final = 500  # So many results without a period are kept.
+ERRORS_MAX: Final = 100  # So many results have the text of their error, so that all have room for a failure.
+NO_ROOM: Final = "the output of `corral snapshot send` has the cause"
+
+
+class Result(msgspec.Struct, frozen=True):
+    """The state of a replica after the last transfer. `path` is the directory on the host that has sent it."""
+
+    path: str
+    replica: Replica
+
+
+def status_name(directory: str, target: str) -> str:
+    """`directory` is a text that identifies the directory on all nodes."""
+    return PREFIX + hashlib.sha256(f"{directory}\0{target}".encode(errors="surrogateescape")).hexdigest()[:24]
+
+
+def results_in(statuses: Mapping[str, bytes]) -> dict[str, Result]:
+    """Returns the results among the permanent statuses, keyed by status name."""
+    found = {}
+    for name, data in statuses.items():
+        if name.startswith(PREFIX):
+            with suppress(msgspec.DecodeError, UnicodeDecodeError):
+                found[name] = msgspec.json.decode(data, type=Result)
+    return found
+
+
+def updated(copies: Sequence[Replica], new: Replica) -> Replica | None:
+    """Returns the state of a replica after a transfer, or None if there is nothing to store. `copies` has its earlier
+    state on each node. `new` without a time and without an error announces a transfer, which may never end.
+
+    A failure keeps the time of the last point, and a transfer by hand keeps the period of the timer. A mistyped target
+    of a transfer by hand leaves no result."""
+    old = max(copies, key=lambda each: (bool(each.every), each.time), default=Replica(new.target))
+    if not new.time and not new.error:
+        return None if old.every == new.every else Replica(new.target, old.time, old.error, new.every)
+    new = Replica(new.target, new.time or old.time, new.error[:TEXT_MAX], new.every or old.every)
+    return new if new.time or new.every else None
+
+
+def surplus(results: Mapping[str, Result]) -> list[str]:
+    """Returns the names of the oldest results without a period, so that transfers by hand never use up the room."""
+    unwatched = sorted((each.replica.time, name) for name, each in results.items() if not each.replica.every)
+    return [name for _, name in unwatched[:-UNWATCHED_MAX]]
+
+
+def fitted(results: Mapping[str, Result], new: Replica) -> Replica:
+    """Returns `new`, but with a short text in place of its error if ERRORS_MAX results have their own already."""
+    is_crowded = sum(each.replica.error not in ("", NO_ROOM) for each in results.values()) >= ERRORS_MAX
+    return msgspec.structs.replace(new, error=NO_ROOM) if new.error and is_crowded else new

@@ -1,0 +1,224 @@
+"""Sends a snapshot to a target, or compares a point with it. All methods block, and raise ClusterError and OSError."""
+
+import fcntl
+import hashlib
+import os
+import re
+import shlex
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager, suppress
+from pathlib import PurePath
+from typing import Final, final
+
+import msgspec
+
+from corral import ClusterError
+from corral.snapshots import qcow2
+from corral.snapshots.manifest import Item, Manifest
+from corral.snapshots.replicas import changes, content
+from corral.snapshots.replicas.link import Disconnected, Link, WrongBase
+from corral.snapshots.replicas.messages import CHUNK, DISPUTE, Begin, Done, File, Hello, Start, State, Verify
+from corral.snapshots.subject import Subject
+
+SSH: Final = ("ssh", "-T", "-oBatchMode=yes", "-oConnectTimeout=30", "-oServerAliveInterval=15", "--")
+REMOTE: Final = re.compile(r"((?:[^/:@]+@)?(?:\[[^]/]+\]|[^/:\[]+)):(.*)")
+MISTAKEN: Final = re.compile(r"^[:-]|://|^[^/:]*@[^/:]*$")  # The last form lacks its colon.
+END_S: Final = 5
+THREADS: Final = 6
+
+
+class Sent(msgspec.Struct):
+    """The result of a transfer. The snapshot has this name and `time`. `traffic` counts both directions, and
+    `warning` says why the copy needs attention."""
+
+    snapshot: str = ""
+    time: float = 0
+    point: str = ""
+    traffic: int = 0
+    remarks: list[str] = []
+    warning: str = ""
+
+
+class Stopped(ClusterError):
+    """A transfer has ended on request, and the next one will continue it."""
+
+
+class _EarlierFailed(Exception):
+    """The interrupted transfer of an earlier snapshot cannot be completed."""
+
+
+def normalized(target: str) -> str:
+    if not (target.isprintable() and 0 < len(target) <= 200) or MISTAKEN.search(target):
+        raise ClusterError(f"{target!r} is no target such as backup:/srv/replicas or /srv/replicas")
+    match = REMOTE.fullmatch(target)
+    return f"{match[1]}:{os.path.normpath(match[2].removeprefix('~/'))}" if match else os.path.abspath(target)
+
+
+@contextmanager
+def connected(target: str, bandwidth: int) -> Iterator[Link]:
+    command = [sys.executable, "-P", "-m", "corral.snapshots.replicas.receiver", target]
+    if match := REMOTE.fullmatch(target):
+        command = [*SSH, re.sub(r"[][]", "", match[1]), f"corral snapshot receive -- {shlex.quote(match[2])}"]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as child:
+        writer, reader, errors = pipes = [each for each in (child.stdin, child.stdout, child.stderr) if each]
+        try:
+            with suppress(OSError):
+                fcntl.fcntl(writer, fcntl.F_SETPIPE_SZ, 1 << 20)
+            yield Link(reader.fileno(), writer.fileno(), errors.fileno(), bandwidth)
+        finally:
+            for pipe in pipes:
+                pipe.close()
+            with suppress(subprocess.TimeoutExpired):
+                child.wait(END_S)
+            child.kill()
+
+
+@final
+class Sender:
+    """`target` is a result of `normalized`. Any thread may set `should_stop`."""
+
+    def __init__(self, subject: Subject, target: str, tell: content.Tell, bandwidth: int = 0) -> None:
+        self._subject: Final = subject
+        self._target: Final = target
+        self._tell: Final = content.seldom(tell)
+        self._bandwidth: Final = bandwidth
+        self.sent: Final = Sent()
+        self.should_stop = False
+
+    def _chosen(self, name: str) -> Manifest:
+        """Without a name, this is the newest snapshot, except those of a state that a restore has discarded."""
+        if name:
+            return self._subject.find(name)
+        snapshots, damaged = self._subject.listing()
+        newest = max((each for each in snapshots if not each.is_discarded), key=lambda each: each.order, default=None)
+        if newest is None:
+            raise ClusterError("it has no snapshot on the mounted datastores; make one with `corral snapshot create`")
+        if (last := max(damaged, default="")) > newest.id:
+            self.sent.warning = f"the later snapshot {last} cannot be sent: {damaged[last]}"
+        return newest
+
+    def _by_uuid(self, uuid: str) -> Manifest | None:
+        """Returns a snapshot if all its files are there."""
+        for each in (each for each in self._subject.listing().snapshots if each.uuid == uuid):
+            with suppress(ClusterError, OSError):
+                if all(self._subject.path_of(each, item).stat().st_size == item.size for item in each.items):
+                    return each
+        return None
+
+    @contextmanager
+    def _session(self, manifest: Manifest, *, locks: bool = True) -> Iterator[tuple[Link, State]]:
+        key = self._subject.key
+        if manifest.definition is None:  # The same directory on two datastores is two subjects.
+            key = f"directory-{hashlib.sha256(f'{manifest.datastore}/{manifest.subject}'.encode()).hexdigest()[:32]}"
+        with connected(self._target, self._bandwidth) as link:
+            link.tell = self._tell
+            try:
+                link.greet()
+                link.send(Hello(key, locks, time.time(), self._subject.was_used(self._target)))
+                yield link, link.expect(State)
+            finally:
+                self.sent.traffic += link.traffic
+
+    @contextmanager
+    def _opened(self, manifest: Manifest, item: Item) -> Iterator[tuple[content.Image, str]]:
+        """Yields a file as its point has it, and its mark. A repair of the file changes that mark."""
+        with closing(content.Image(path := self._subject.path_of(manifest, item))) as image:
+            if image.size != item.size:
+                raise ClusterError(f"{path} has {image.size} bytes, but had {item.size}; make a new snapshot")
+            if item.backing:
+                name = os.path.relpath(f"/{item.backing}", os.path.dirname(f"/{item.path}"))
+                header = bytes(image.read([(0, CHUNK)])[: image.size])
+                image.patches = qcow2.backing_patches(header, f"./{name}")
+            found, index = image.status, manifest.items.index(item)
+            yield image, f"{manifest.uuid} {index} {found.st_ino} {found.st_blocks} {found.st_mtime_ns}"
+
+    def send(self, name: str = "") -> Sent:
+        """An interrupted transfer of an earlier snapshot is completed first, so that a slow one ends at last. If
+        that fails, or if the base cannot be used, the wanted snapshot goes without them."""
+        try:
+            with suppress(_EarlierFailed):
+                if self._send_one(name, continues=not name):
+                    return self.sent
+            self._send_one(name)
+        except (WrongBase, OSError):
+            self._send_one(name, uses_base=False)
+        return self.sent
+
+    def _send_one(self, name: str, *, continues: bool = False, uses_base: bool = True) -> bool:
+        """Returns whether the target has the wanted snapshot now."""
+        wanted, sent = self._chosen(name), self.sent
+        devices = {self._subject.mountpoint(each).stat().st_dev for each in wanted.datastores}
+        if os.path.isdir(self._target) and os.stat(self._target).st_dev in devices:
+            sent.warning = sent.warning or "the target lies on the same datastore, so it is no second copy"
+        with self._session(wanted) as (link, state):
+            sent.warning = state.warning or sent.warning
+            if not name and wanted.order < state.order <= time.time():
+                raise ClusterError("the target has a later snapshot; make a new one, or name this one with --snapshot")
+            if not name and state.is_disputed and state.last == wanted.uuid:
+                raise ClusterError(DISPUTE)
+            done, manifest = Done(state.point, ["the target had this snapshot already"]), wanted
+            if state.last != wanted.uuid or not state.is_intact:
+                base = self._by_uuid(state.last) if uses_base else None
+                manifest = (self._by_uuid(state.partial) if continues else None) or wanted
+                try:
+                    done = self._send_files(link, manifest, base)
+                except ClusterError as error:
+                    if manifest == wanted or isinstance(error, Disconnected | Stopped):
+                        raise
+                    raise _EarlierFailed from error
+            self._subject.hold(self._target, [manifest])
+        sent.snapshot, sent.time, sent.point = manifest.name, manifest.time, done.point
+        self._remark(*done.remarks[:10])
+        return manifest == wanted
+
+    def _remark(self, *texts: str) -> None:
+        self.sent.remarks += [text for text in texts if text not in self.sent.remarks]
+
+    def _send_files(self, link: Link, manifest: Manifest, base: Manifest | None) -> Done:
+        self._subject.hold(self._target, [*filter(None, (base, manifest))])
+        link.send(Begin(manifest))
+        for item in manifest.items:
+            self._send_file(link, manifest, item, base)
+        return link.expect(Done)
+
+    def _send_file(self, link: Link, manifest: Manifest, item: Item, base: Manifest | None) -> None:
+        with ExitStack() as stack:
+            (new, mark), old, base_mark = stack.enter_context(self._opened(manifest, item)), None, ""
+            if base and (earlier := next((each for each in base.items if each.path == item.path), None)):
+                with suppress(ClusterError, OSError):
+                    old, base_mark = stack.enter_context(self._opened(base, earlier))
+            if manifest.definition is None and item.path.endswith(".qcow2"):
+                self._remark(*self._missing_backing(manifest, item))
+            link.send(File(mark, base_mark))
+            steps = changes.send(link, link.expect(Start), new, old, 1 if self._bandwidth else THREADS)
+            for done, is_compared in stack.enter_context(closing(steps)):
+                if self.should_stop and done < new.size:
+                    raise Stopped("the transfer was stopped")
+                self._remark(*[f"{item.path} had no usable base, so all its data was compared"] * is_compared)
+                self._tell(f"{PurePath(item.path).name}: {done / new.size:.0%}, {link.traffic >> 20:,} MiB sent")
+
+    def _missing_backing(self, manifest: Manifest, item: Item) -> list[str]:
+        backing = qcow2.backing_file(str(self._subject.path_of(manifest, item)))
+        is_there = os.path.normpath(backing) in {str(self._subject.path_of(manifest, it)) for it in manifest.items}
+        text = f"{item.path} needs {PurePath(backing).name!a} from outside its point; send that directory too"
+        return [text] if backing and not is_there else []
+
+    def verify(self, name: str = "") -> str:
+        """Reads a snapshot and its point, and returns the path of that point if they are equal. Without a name, it
+        takes the snapshot of the last point."""
+        manifest = self._chosen(name)
+        with self._session(manifest, locks=False) as (_, state):
+            if not state.last:
+                raise ClusterError("the target has no usable last point of it; see `corral snapshot send`")
+            if (found := manifest if name else self._by_uuid(state.last)) is None:
+                raise ClusterError("the snapshot of the last point is gone; run `corral snapshot verify` on the target")
+        digests = []
+        for item in found.items:
+            with self._opened(found, item) as (image, _):
+                digests.append(image.digest(item.path, lambda text: self._tell(f"this host {text}")))
+        with self._session(found, locks=False) as (link, _):
+            link.send(Verify(found.uuid, digests))
+            return link.expect(Done).point

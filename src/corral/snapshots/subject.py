@@ -1,0 +1,364 @@
+"""The snapshots of one guest or directory, in the directory .snapshots of each datastore. All functions block.
+
+SNAP-1  A snapshot exists once its manifest is durable, and then has all its files. No other files remain in the end.
+"""
+
+import errno
+import fcntl
+import os
+import re
+import struct
+import time
+from collections.abc import Callable, Collection, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path, PurePath
+from typing import Final, NamedTuple, final
+
+from corral import Busy, ClusterError
+from corral.guests.hook import SNAPSHOTS
+from corral.snapshots import retention
+from corral.snapshots.definition import digest
+from corral.snapshots.manifest import ID, Item, Manifest, decode
+
+GUEST: Final = "guest-"  # The key of a guest is this and its UUID.
+MANIFEST: Final = re.compile(rf"({ID})\.manifest")
+PART: Final = re.compile(rf"({ID})@(.+)")  # The files of a snapshot on one datastore. The manifest is on the named one.
+HOLD: Final = re.compile(rf"({ID})\.hold-\w+")  # A target of replicas needs this snapshot as its base.
+SENT: Final = "sent-"  # An empty file beside the subjects has this name, with the digest of a target.
+HOLD_S: Final = 14 * 86400  # A hold ends so long after the last contact with its target.
+FREE_MIN: Final = 0.1  # A datastore of which less is free gets no automatic snapshot, and keeps no base.
+MANIFEST_MAX: Final = 8 << 20
+LOCK_S: Final = 10
+READERS: Final = 8
+GET_FLAGS: Final = 2 << 30 | struct.calcsize("l") << 16 | ord("f") << 8 | 1  # These are FS_IOC_GETFLAGS and SETFLAGS.
+SET_FLAGS: Final = 1 << 30 | struct.calcsize("l") << 16 | ord("f") << 8 | 2
+IMMUTABLE: Final = 0x10
+APPEND_ONLY: Final = 0x20
+
+
+class Listing(NamedTuple):
+    """The snapshots of a subject, oldest first. `damaged` has the error of each unreadable manifest by its id."""
+
+    snapshots: list[Manifest]
+    damaged: dict[str, str]
+
+
+class Pinned(NamedTuple):
+    """A path through an open directory, which no later change of a link can redirect. Messages have `shown`."""
+
+    path: str
+    shown: Path
+
+    def __fspath__(self) -> str:
+        return self.path
+
+    def __str__(self) -> str:
+        return str(self.shown)
+
+    @property
+    def directory(self) -> "Pinned":
+        return Pinned(f"{os.path.dirname(self.path)}/.", self.shown.parent)
+
+    def beside(self, name: str) -> "Pinned":
+        return Pinned(f"{os.path.dirname(self.path)}/{name}", self.shown.with_name(name))
+
+
+@contextmanager
+def opened(path: Path | Pinned) -> Iterator[int]:
+    """Opens a file or a directory for its attributes. It follows no link, because a user may have put one there."""
+    descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
+    try:
+        yield descriptor
+    finally:
+        os.close(descriptor)
+
+
+def sync(path: Path | Pinned) -> None:
+    with opened(path) as descriptor:
+        os.fsync(descriptor)
+
+
+def flags_of(descriptor: int) -> int:
+    flags: int = struct.unpack_from("i", fcntl.ioctl(descriptor, GET_FLAGS, bytes(8)))[0]
+    return flags
+
+
+def set_flags(descriptor: int, flags: int) -> None:
+    fcntl.ioctl(descriptor, SET_FLAGS, struct.pack("i4x", flags))
+
+
+def _names_in(directory: Path) -> list[str]:
+    with suppress(FileNotFoundError, NotADirectoryError):
+        return sorted(os.listdir(directory))
+    return []
+
+
+def _private(top: Path) -> Path:
+    with suppress(FileNotFoundError):
+        if (found := top.lstat()).st_uid != os.geteuid() or found.st_mode & 0o077:
+            raise ClusterError(f"other users have access to {top}; give it to root, with the mode 700")
+    return top
+
+
+class Summary(NamedTuple):
+    """A subject has so many `snapshots`. `newest` is the last manifest that can be read."""
+
+    key: str
+    snapshots: int
+    newest: Manifest | None
+
+
+def summaries(mounts: Mapping[str, str], prefix: str = "") -> list[Summary]:
+    """Returns the subjects with snapshots on these datastores whose keys have this `prefix`. Several threads read them,
+    because another host has the locks of most."""
+
+    def summary(places: list[Path]) -> Summary:
+        found = sorted((name, place) for place in places for name in _names_in(place) if MANIFEST.fullmatch(name))
+        for name, place in reversed(found):
+            with suppress(ClusterError, OSError):
+                return Summary(place.name, len(found), read_manifest(place / name))
+        return Summary(places[0].name, len(found), None)
+
+    subjects: dict[tuple[str, str], list[Path]] = {}
+    for datastore, mountpoint in mounts.items():
+        for key in _names_in(top := _private(Path(mountpoint, SNAPSHOTS))):
+            if key.startswith(prefix):  # The same directory on two datastores has one key, but is two subjects.
+                subjects.setdefault((key, "" if key.startswith(GUEST) else datastore), []).append(top / key)
+    with ThreadPoolExecutor(READERS) as pool:
+        return [each for each in pool.map(summary, subjects.values()) if each.snapshots]
+
+
+@final
+class Subject:
+    """The snapshots with one `key`. `mounts` has the mount point of each datastore that works. The paths of the items
+    of a directory begin at `base` on its only datastore, and those of a guest with the name of their datastore.
+
+    The methods raise ClusterError and OSError, and those that change anything need `lock`."""
+
+    def __init__(self, key: str, mounts: Mapping[str, str], base: PurePath | None = None) -> None:
+        self.key: Final = key
+        self._base: Final = base
+        self.mounts: Final = mounts
+        self.locked: tuple[str, ...] = ()  # These are the names of datastores.
+        self._locks: Final = ExitStack()
+
+    def mountpoint(self, datastore: str) -> Path:
+        if datastore not in self.mounts or not os.path.ismount(self.mounts[datastore]):
+            raise ClusterError(f"the datastore {datastore} is not mounted on this host; see `corral datastore list`")
+        return Path(self.mounts[datastore])
+
+    def _locate(self, path: str) -> tuple[Path, PurePath]:
+        if self._base is not None:
+            return self.mountpoint(*self.mounts), self._base / path
+        datastore, _, below = path.partition("/")
+        return self.mountpoint(datastore), PurePath(below)
+
+    def original(self, path: str = "") -> Path:
+        """Returns the file of the subject for the path of an item. Use `pinned` to read or to change it."""
+        return Path(*self._locate(path))
+
+    @contextmanager
+    def pinned(self, path: str, missing: Callable[[Pinned], None] | None = None) -> Iterator[Pinned]:
+        """Finds the place of an item without following a link, because its directories may belong to a user. It calls
+        `missing` for each of them that does not exist."""
+        mountpoint, below = self._locate(path)
+        with ExitStack() as directories:
+            place = Pinned(f"{mountpoint}/.", mountpoint)
+            for name in below.parts:
+                if missing is not None and not os.path.lexists(place):
+                    missing(place)
+                try:
+                    directory = os.open(place, os.O_PATH | os.O_NOFOLLOW | os.O_DIRECTORY)
+                except NotADirectoryError:
+                    raise ClusterError(f"{place} is a link or a file, but was a directory; move it away") from None
+                directories.callback(os.close, directory)
+                place = Pinned(f"/proc/{os.getpid()}/fd/{directory}/{name}", place.shown / name)
+            yield place
+
+    def place(self, datastore: str) -> Path:
+        """Returns the directory of this subject on a datastore, which need not exist."""
+        return _private(self.mountpoint(datastore) / SNAPSHOTS) / self.key
+
+    def places(self) -> Iterator[tuple[str, Path]]:
+        """Yields the datastores that have a directory of this subject, with that directory."""
+        for datastore, mountpoint in sorted(self.mounts.items()):
+            if os.path.lexists(Path(mountpoint, SNAPSHOTS, self.key)):
+                yield datastore, self.place(datastore)
+
+    def part(self, snapshot: str, main: str, datastore: str) -> Path:
+        """Returns the directory with the files on `datastore` of a snapshot whose manifest is on `main`."""
+        return self.place(datastore) / f"{snapshot}@{main}"
+
+    def path_of(self, manifest: Manifest, item: Item) -> Path:
+        return self.part(manifest.id, manifest.datastore, item.datastore) / item.path
+
+    # --- reading
+
+    def manifests(self) -> dict[str, Path]:
+        """Returns the path of each manifest by the id of its snapshot, which begins with its time."""
+        files = (place / name for _, place in self.places() for name in _names_in(place))
+        return dict(sorted((match[1], path) for path in files if (match := MANIFEST.fullmatch(path.name))))
+
+    def listing(self) -> Listing:
+        found = Listing([], {})
+        for snapshot, path in self.manifests().items():
+            try:
+                found.snapshots.append(read_manifest(path))
+            except FileNotFoundError:
+                continue  # Another host has just deleted it.
+            except (ClusterError, OSError) as error:
+                found.damaged[snapshot] = str(error)
+        for part in (match for _, place in self.places() for it in _names_in(place) if (match := PART.fullmatch(it))):
+            if part[2] not in self.mounts:
+                found.damaged[part[1]] = f"it is on the datastore {part[2]}, which is not mounted here"
+        found.snapshots.sort(key=lambda each: each.time)
+        return found
+
+    def find(self, name: str) -> Manifest:
+        """Returns the snapshot with this name or id."""
+        snapshots, damaged = self.listing()
+        if name in damaged:
+            raise ClusterError(f"the manifest of the snapshot {name} cannot be used: {damaged[name]}")
+        found = [each for each in snapshots if each.id == name] or [each for each in snapshots if each.name == name]
+        if not found:
+            raise ClusterError(f"it has no snapshot {name!r} on the mounted datastores; see `corral snapshot list`")
+        if found[1:]:
+            raise ClusterError(f"several snapshots have this name; use one of {', '.join(it.id for it in found)}")
+        return found[0]
+
+    # --- the lock
+
+    def lock(self, datastores: Collection[str] = (), seconds: float = LOCK_S) -> None:
+        """Locks the subject on these datastores, and on all others that have its snapshots. Then it removes what an
+        interrupted command has left. Raises Busy."""
+        self.unlock()
+        wanted, deadline = sorted({*datastores, *dict(self.places())}), time.monotonic() + seconds
+        for datastore in wanted:
+            self.place(datastore).parent.mkdir(0o700, exist_ok=True)
+            (place := self.place(datastore)).mkdir(0o700, exist_ok=True)
+            file = self._locks.enter_context((place / "lock").open("ab"))
+            if not try_lock(file.fileno(), deadline - time.monotonic()):
+                raise Busy("another command or a schedule works on its snapshots; try again when that has ended")
+        self.locked = tuple(wanted)
+        self.sweep()
+
+    def unlock(self) -> None:
+        self.locked = ()
+        with suppress(OSError):
+            self._locks.close()
+
+    # --- the bases of replicas
+
+    def is_nearly_full(self, datastore: str) -> bool:
+        return (space := os.statvfs(self.mounts[datastore])).f_bavail < FREE_MIN * space.f_blocks
+
+    def _holds(self) -> list[Path]:
+        return [place / name for _, place in self.places() for name in _names_in(place) if HOLD.fullmatch(name)]
+
+    def hold(self, target: str, snapshots: Collection[Manifest]) -> None:
+        """Keeps exactly these snapshots from retention for a target. This needs no lock, and may fail on a full
+        datastore: a missing base only makes the next transfer compare all data."""
+        suffix = f".hold-{digest(target)}"
+        wanted = {self.place(each.datastore) / f"{each.id}{suffix}" for each in snapshots}
+        with suppress(OSError):
+            for path in wanted:
+                if not self.was_used(target):
+                    path.parent.with_name(SENT + digest(target)).touch()
+                path.touch()
+                sync(path)
+        for path in {each for each in self._holds() if each.suffix == suffix} - wanted:
+            path.unlink(missing_ok=True)
+
+    def was_used(self, target: str) -> bool:
+        """Returns whether any subject on these datastores has ever been sent to a target."""
+        return any(os.path.lexists(Path(each, SNAPSHOTS, SENT + digest(target))) for each in self.mounts.values())
+
+    def held(self) -> set[str]:
+        """Returns the ids of the snapshots that a target needs."""
+        found = set()
+        for path in self._holds():
+            with suppress(FileNotFoundError):
+                if abs(time.time() - path.stat().st_mtime) < HOLD_S:
+                    found.add(path.stem)
+        return found
+
+    def prune_held(self, rule: retention.Rule) -> None:
+        """Deletes the snapshots that only a target keeps."""
+        snapshots = [each for each in self.listing().snapshots if each.is_automatic and each.time <= time.time()]
+        expired = retention.expired(snapshots, rule, snapshots[-1]) if snapshots else []
+        self._delete({each.id for each in expired} & {path.stem for path in self._holds()})
+
+    # --- deleting
+
+    def delete(self, name: str) -> None:
+        """Deletes the snapshot with this name or id. A damaged one has only its id."""
+        self._delete([name if name in self.manifests() else self.find(name).id])
+
+    def prune(self, rule: retention.Rule, newest: Manifest) -> list[Manifest]:
+        """Deletes and returns the snapshots that the rule does not keep, and that no target needs."""
+        held, snapshots = self.held(), self.listing().snapshots
+        if all(each.id != newest.id for each in snapshots):
+            return []  # It was deleted before the caller got the lock, so it takes the place of no other snapshot.
+        expired = [each for each in retention.expired(snapshots, rule, newest) if each.id not in held]
+        self._delete([each.id for each in expired])
+        return expired
+
+    def _delete(self, snapshots: Collection[str]) -> None:
+        paths = [path for snapshot, path in self.manifests().items() if snapshot in snapshots]
+        for path in paths:
+            path.unlink()
+        for directory in {path.parent for path in paths}:
+            sync(directory)  # The files on another datastore must not go first (SNAP-1).
+        self.sweep()
+
+    def sweep(self) -> None:
+        """Removes the files of the snapshots that certainly have no manifest."""
+        for datastore in self.locked:
+            for name in _names_in(place := self.place(datastore)):
+                if (match := PART.fullmatch(name)) and self._lacks_manifest(match[1], match[2]):
+                    _remove_tree(place / name)
+                elif (match := HOLD.fullmatch(name)) and self._lacks_manifest(match[1], datastore):
+                    (place / name).unlink(missing_ok=True)
+
+    def _lacks_manifest(self, snapshot: str, main: str) -> bool:
+        try:
+            (self.place(main) / f"{snapshot}.manifest").lstat()
+        except FileNotFoundError:
+            return os.path.ismount(self.mounts[main])
+        except (ClusterError, OSError):
+            pass
+        return False
+
+
+def read_manifest(path: Path) -> Manifest:
+    with path.open("rb") as file:
+        manifest = decode(file.read(MANIFEST_MAX), Manifest)
+    if path.name != f"{manifest.id}.manifest":
+        raise ClusterError("it belongs to another snapshot")
+    return manifest
+
+
+def try_lock(descriptor: int, seconds: float) -> bool:
+    deadline = time.monotonic() + seconds
+    while True:
+        with suppress(BlockingIOError):
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            return True
+        if time.monotonic() >= deadline:
+            return False
+        time.sleep(0.05)
+
+
+def _remove_tree(top: Path) -> None:
+    for directory, _, names in os.walk(top, topdown=False):
+        for path in (Path(directory, name) for name in names):
+            try:
+                path.unlink()
+            except OSError as error:
+                if error.errno != errno.EPERM:
+                    raise
+                with opened(path) as descriptor:
+                    set_flags(descriptor, 0)
+                path.unlink()
+        os.rmdir(directory)
