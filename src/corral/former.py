@@ -64,7 +64,7 @@ MOVED: Final = (
     ("guests", "guests.serving", "admission checks chores local migration peers recorder requests service"),
     ("guests", "snapshots", "definition durable qcow2 sparse"),
     ("guests.moves", "guests.adapters", "files=movefiles mirrors"),
-    ("guests.moves", "guests.pure", "intent unknown"),
+    ("guests.moves", "guests.pure", "intent unknown=status"),
     ("guests.moves", "guests.serving", "guests=moves"),
     ("guests.replicas", "guests.serving", "scheduled=replication"),
     ("guests.replicas", "snapshots.replicas", "changes content directories=results expiry incoming job link messages"),

@@ -14,7 +14,6 @@ import sys
 from html import unescape
 
 DIRECTORY = ".guests"
-SNAPSHOTS = ".snapshots"
 STATE = "/var/lib/corral-guests"
 PROTECTED = "protected"  # This file in STATE lists the guests that had a record when the service last read them.
 TEST_NAME = "corral-hook-test"  # The service starts a guest of this name to learn whether libvirt runs the hook.

@@ -11,10 +11,10 @@ import msgspec
 
 import corral
 from corral.guests.adapters.hypervisor import JOB_S
-from corral.guests.pure.records import NAME, PRIORITY_MAX, VERSION, MoveOrder, Replica, Schedule
-from corral.guests.pure.status import ACTIVE, NO_SERVICE, GuestStatus, Overview, overview
-from corral.guests.pure.unknown import doubt_about
+from corral.guests.pure.records import NAME, PRIORITY_MAX, VERSION, MoveOrder, Schedule
+from corral.guests.pure.status import ACTIVE, NO_SERVICE, GuestStatus, Overview, doubt_about, overview
 from corral.guests.serving.requests import Reply, Request
+from corral.snapshots.replicas.results import Replica
 
 ANSWER_S: Final = 60
 PEER_S: Final = 5

@@ -18,7 +18,6 @@ from corral.guests.pure.records import (
     UNREACHED,
     VERSION,
     Host,
-    Replica,
 )
 from corral.guests.pure.status import ACTIVE, GuestStatus, Overview, is_recent, overview, without_place
 from corral.monitor.findings import HealthFinding
@@ -28,6 +27,7 @@ from corral.monitor.snapshot import Snapshot
 from corral.monitor.steps import NextStep, Site
 from corral.monitor.verdict import CheckCode
 from corral.snapshots.replicas import results as directories
+from corral.snapshots.replicas.results import Replica
 
 NAMED_MAX: Final = 5
 DOWN: Final = ("waiting", "failed", "paused")

@@ -2,7 +2,7 @@
 
 import asyncio
 import os
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import Final
 
@@ -10,12 +10,19 @@ import msgspec
 
 from corral.asking import Corrald, silence
 from corral.base.errors import ClusterError
-from corral.cli.output import tell
 from corral.client.host import set_status, statuses
-from corral.guests.pure.records import Replica, sendable
 from corral.ipc.answers import PERMANENT_STATUSES
 from corral.ipc.condition import newest_data
-from corral.snapshots.replicas.results import Result, fitted, results_in, status_name, surplus, updated
+from corral.snapshots.replicas.results import (
+    Replica,
+    Result,
+    fitted,
+    results_in,
+    sendable,
+    status_name,
+    surplus,
+    updated,
+)
 from corral.snapshots.subject import GUEST, Subject
 
 WAIT_S: Final = 30
@@ -52,11 +59,11 @@ async def _record_for_directory(socket: str, directory: Subject, replica: Replic
 async def _record_for_guest(socket: str, guest: Subject, replica: Replica) -> None:
     from corral.guests.operations import connected
 
-    async with connected(socket, tell) as operations:
+    async with connected(socket, lambda _: None) as operations:
         await operations.note_replica(guest.key.removeprefix(GUEST), replica)
 
 
-def record(socket: str, subject: Subject, replica: Replica) -> None:
+def record(socket: str, subject: Subject, replica: Replica, tell: Callable[[str], None]) -> None:
     """A replica without a time and without an error announces the transfer of a directory."""
     store = _record_for_guest if subject.key.startswith(GUEST) else _record_for_directory
     try:

@@ -1,4 +1,4 @@
-"""Reads the disks, files and devices from the XML of a guest. This is pure code."""
+"""The definition of a guest, with the disks, files and devices of its XML. This is pure code."""
 
 import hashlib
 import zlib
@@ -12,7 +12,6 @@ import msgspec
 from msgspec.structs import replace
 
 from corral import ClusterError
-from corral.guests.pure.records import Copy, Definition
 
 TPM_STATE: Final = "/var/lib/libvirt/swtpm"
 TPM: Final = "TPM state"
@@ -32,6 +31,55 @@ PASSED_THROUGH: Final = (
     "tpm/backend[@type='passthrough']/..",
     "memory[@model='nvdimm']",
 )
+
+
+class Definition(msgspec.Struct, frozen=True):
+    """The XML of a guest, and the files that it uses. `disks` maps each target, such as vda, to its writable image.
+    `backing` maps each backing file to its modification time. `obstacle` is the reason why the guest must not be
+    restarted, if there is one.
+
+    `snapshots` has libvirt's snapshots and checkpoints of the guest, as `pack` returns them. While
+    `lacks_snapshots` is set, the libvirt of the guest's host may not have them all. `backups` has the overlays that are
+    known to have no data of the guest. `recorded` has the digests of its earlier XML texts and snapshots, the newest
+    first.
+
+    If libvirt's persistent definition lacks a disk of the running guest, `xml` is the running definition, and
+    `stored_disks` has the disks of the persistent definition. Otherwise `stored_disks` is None. `stored_digest` is the
+    digest of such a persistent definition, if the present home has it.
+
+    `was_running` is set if the home has read this definition from the running guest, and no stop on purpose has
+    followed. Its block jobs then wrote to the files in `mirrors`, and its backup to those in `running_backup`."""
+
+    uuid: str
+    name: str
+    xml: str
+    memory: int
+    disks: dict[str, str]
+    datastores: tuple[str, ...] = ()
+    backing: dict[str, int] = {}
+    obstacle: str = ""
+    is_saved: bool = False  # `virsh managedsave` has saved its memory on its home.
+    cpu: str = ""  # This is the element <cpu> of the running guest.
+    snapshots: bytes = b""
+    lacks_snapshots: bool = False
+    backups: tuple[str, ...] = ()
+    recorded: tuple[str, ...] = ()
+    stored_disks: dict[str, str] | None = None
+    stored_digest: str = ""
+    was_running: bool = False
+    mirrors: tuple[str, ...] = ()
+    running_backup: tuple[str, ...] = ()
+
+
+class Copy(NamedTuple):
+    """A guest as the libvirt of one host reports it. `live` is the running definition, or None for an inactive guest.
+    `stored` is the persistent definition, or None for a transient guest. `backups` has the files to which a running
+    backup writes."""
+
+    live: Definition | None
+    stored: Definition | None
+    snapshots: bytes = b""
+    backups: tuple[str, ...] = ()
 
 
 class File(NamedTuple):

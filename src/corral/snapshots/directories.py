@@ -11,11 +11,10 @@ from pathlib import Path
 from typing import Final
 
 from corral import ClusterError
-from corral.guests import hook
 from corral.snapshots import restoring, retention
 from corral.snapshots.draft import FILES_MAX, Draft, Source
 from corral.snapshots.durable import write_durably
-from corral.snapshots.subject import Subject
+from corral.snapshots.subject import OF_CORRAL, Subject
 
 COMMAND_S: Final = 300
 AFTER_S: Final = 600  # The command of --after begins at the latest so long after that of --before.
@@ -33,7 +32,7 @@ def subject_of(path: str, mounts: Mapping[str, str]) -> Subject:
     if not found:
         raise ClusterError(f"{path} is on no datastore that works on this host; see `corral datastore list`")
     mountpoint, datastore = max(found)
-    if (relative := base.relative_to(mountpoint)).parts[:1] in ((), (hook.SNAPSHOTS,), (hook.DIRECTORY,)):
+    if not (relative := base.relative_to(mountpoint)).parts or relative.parts[0] in OF_CORRAL:
         raise ClusterError(f"{path} is a whole datastore, or belongs to corral; name a directory of images")
     key = f"directory-{hashlib.sha256(os.fsencode(relative)).hexdigest()[:32]}"
     return Subject(key, {datastore: mountpoint}, relative)

@@ -10,8 +10,8 @@ from pathlib import Path, PurePath
 from typing import Final, NamedTuple, final
 
 from corral import Clone, ClusterError
-from corral.guests.pure.records import Definition
 from corral.snapshots import retention
+from corral.snapshots.definition import Definition
 from corral.snapshots.durable import write_durably
 from corral.snapshots.manifest import Consistency, Item, Manifest, Owner, check_name, encode, next_order
 from corral.snapshots.owners import owner_of

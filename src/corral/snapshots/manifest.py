@@ -8,7 +8,7 @@ from typing import Annotated, Final, Literal, TypeVar
 import msgspec
 
 from corral import ClusterError
-from corral.guests.pure.records import Definition
+from corral.snapshots.definition import Definition
 
 NAME_MAX: Final = 64
 BEFORE_RESTORE: Final = "before-restore-"

@@ -19,8 +19,8 @@ import msgspec
 from msgspec.structs import replace
 
 from corral import Clone, ClusterError
-from corral.guests.pure.records import Definition
 from corral.snapshots import qcow2
+from corral.snapshots.definition import Definition
 from corral.snapshots.durable import write_durably
 from corral.snapshots.manifest import BEFORE_RESTORE, Manifest, Relative, decode, encode
 from corral.snapshots.owners import give

@@ -8,7 +8,6 @@ from datetime import datetime
 from typing import Final
 
 from corral import ClusterError
-from corral.guests.pure.records import Guest
 from corral.snapshots.manifest import Manifest
 
 # Two snapshots lie in the same period if this format gives the same text for their local times.
@@ -16,8 +15,6 @@ PERIODS: Final = {"hourly": "%F %H%z", "daily": "%F", "weekly": "%G-%V", "monthl
 LAST: Final = "last"
 COUNT_MAX: Final = 1000
 ALL: Final = {LAST: (len(PERIODS) + 2) * COUNT_MAX}  # This rule keeps more than any other one has left.
-SPARED_S: Final = 86400  # A schedule deletes nothing for so long after a restore.
-SPARED_MAX: Final = 25  # That ends early when so many snapshots have expired.
 
 Rule = Mapping[str, int]
 
@@ -51,16 +48,6 @@ def period_text(seconds: int) -> str:
     units = (("day", 86400), ("hour", 3600), ("minute", 60), ("second", 1))
     unit, length = next(each for each in units if seconds % each[1] == 0 or seconds > 3 * each[1])
     return f"{seconds / length:.4g} {unit}{'s' * (seconds != length)}"
-
-
-def is_spared(guest: Guest, now: float) -> bool:
-    return bool(guest.restored_at) and abs(now - guest.restored_at) < SPARED_S
-
-
-def may_prune(guest: Guest, owed: int, now: float) -> bool:
-    """Returns whether a schedule may delete snapshots, of which `owed` have expired. An operator who looks for a good
-    snapshot stops the guest, and then restores and starts one after the other."""
-    return bool(guest.runners) and (not is_spared(guest, now) or owed >= SPARED_MAX)
 
 
 def expired(snapshots: Iterable[Manifest], rule: Rule, newest: Manifest) -> list[Manifest]:

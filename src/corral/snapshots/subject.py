@@ -16,11 +16,12 @@ from pathlib import Path, PurePath
 from typing import Final, NamedTuple, final
 
 from corral import Busy, ClusterError
-from corral.guests.hook import SNAPSHOTS
 from corral.snapshots import retention
 from corral.snapshots.definition import digest
 from corral.snapshots.manifest import ID, Item, Manifest, decode
 
+SNAPSHOTS: Final = ".snapshots"
+OF_CORRAL: Final = (SNAPSHOTS, ".guests")  # corral keeps these two directories at the top of a datastore.
 GUEST: Final = "guest-"  # The key of a guest is this and its UUID.
 MANIFEST: Final = re.compile(rf"({ID})\.manifest")
 PART: Final = re.compile(rf"({ID})@(.+)")  # The files of a snapshot on one datastore. The manifest is on the named one.

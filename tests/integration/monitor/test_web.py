@@ -11,9 +11,10 @@ from pathlib import Path
 import pytest
 
 from corral import sync
-from corral.guests.pure.records import NAME, Host, Replica
+from corral.guests.pure.records import NAME, Host
 from corral.guests.pure.status import GuestStatus, HostStatus, pack
 from corral.localcluster.layout import free_port
+from corral.snapshots.replicas.results import Replica
 from tests.integration.browser import CHROMIUM, DRIVER, Browser
 from tests.integration.commands import CORRAL, Local, command
 from tests.integration.lock_programs import HOLDER, Programs, line

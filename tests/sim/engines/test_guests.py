@@ -9,8 +9,8 @@ import pytest
 from msgspec.structs import replace
 
 from corral import ClusterError
+from corral.guests.pure import rules
 from corral.guests.pure.records import Schedule
-from corral.snapshots import retention
 from tests.sim.replay import run_seeds
 from tests.support.forms import sized
 from tests.support.guests import chores, faults, moves, snapshots, stories
@@ -196,5 +196,5 @@ def test_a_schedule_spares_a_limited_number_of_snapshots_after_a_restore(monkeyp
         await asyncio.sleep(800)
         assert not before & set(world.snapshots)
 
-    monkeypatch.setattr(retention, "SPARED_MAX", 5)
+    monkeypatch.setattr(rules, "SPARED_MAX", 5)
     snapshots.tell(story, 1)

@@ -7,9 +7,9 @@ from dataclasses import dataclass, field
 from functools import cache
 
 from corral import ClusterError
-from corral.guests.pure.records import Copy, Domain, End
+from corral.guests.pure.records import Domain, End
 from corral.snapshots import definition
-from corral.snapshots.definition import Snapshots
+from corral.snapshots.definition import Copy, Snapshots
 from tests.support.guests.processes import Process
 
 HOOK_SECONDS = 60

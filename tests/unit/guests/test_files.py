@@ -14,8 +14,9 @@ from msgspec.structs import replace
 from corral.guests import hook
 from corral.guests.adapters import images, ledger, store, tpm
 from corral.guests.adapters.store import Store
-from corral.guests.pure.records import Copy, Guest, Sighting
+from corral.guests.pure.records import Guest, Sighting
 from corral.snapshots import definition
+from corral.snapshots.definition import Copy
 from tests.unit.guests.domains import UUID, xml_with
 
 

@@ -7,8 +7,8 @@ import pytest
 
 from corral.base.errors import ClusterError
 from corral.guests.adapters import hypervisor
-from corral.guests.pure.records import Copy
 from corral.snapshots import definition
+from corral.snapshots.definition import Copy
 from tests.unit.guests.domains import UUID, xml_with
 
 RUNNING, PAUSED, SHUTDOWN = 1, 3, 4

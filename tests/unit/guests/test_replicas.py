@@ -17,17 +17,19 @@ from msgspec.structs import replace
 
 from corral import ClusterError
 from corral.cli.main import main
-from corral.guests.pure.records import Definition, Guest, Replica, Schedule
+from corral.guests.pure.records import Guest, Schedule
 from corral.guests.pure.status import status_of
 from corral.guests.serving import replication as scheduled
 from corral.snapshots import restoring
 from corral.snapshots import subject as subjects
+from corral.snapshots.definition import Definition
 from corral.snapshots.draft import Draft, Source
 from corral.snapshots.replicas import content, expiry, link, points, receiver, sender
 from corral.snapshots.replicas.incoming import Arriving
 from corral.snapshots.replicas.link import Link, frame
 from corral.snapshots.replicas.messages import BLOCK, CHUNK, Ask, Begin, Changes, File, Hello, State, Working
 from corral.snapshots.replicas.recovery import Order, Recovery
+from corral.snapshots.replicas.results import Replica
 from tests.support.forms import sized
 from tests.support.guests.replicas import Site, files_of
 from tests.support.plants import source

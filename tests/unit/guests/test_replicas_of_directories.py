@@ -3,11 +3,11 @@
 import msgspec
 import pytest
 
-from corral.guests.pure.records import Replica
 from corral.snapshots.replicas.results import (
     ERRORS_MAX,
     NO_ROOM,
     UNWATCHED_MAX,
+    Replica,
     Result,
     fitted,
     results_in,

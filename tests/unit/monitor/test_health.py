@@ -22,7 +22,7 @@ from corral.base.text import printable, shell_word
 from corral.base.time import SECOND
 from corral.cli.main import main
 from corral.corrald.hostmounts import RealHostMounts
-from corral.guests.pure.records import NAME, VERSION, Finding, Host, Replica
+from corral.guests.pure.records import NAME, VERSION, Finding, Host
 from corral.guests.pure.status import GuestStatus, HostStatus, pack
 from corral.ipc import answers
 from corral.ipc.answers import DiskWait, FenceSetup, FenceTable, LongLockWait, ParticipantState, StandingDeadlock
@@ -63,6 +63,7 @@ from corral.monitor.status import remedy_for
 from corral.monitor.verdict import CheckCode, Health, Verdict
 from corral.mount import processes
 from corral.real.installation import LocalNode, local_node_of
+from corral.snapshots.replicas.results import Replica
 from tests.support.verdicts import INSTALLATION, MOUNT, NOW, snapshot_of, state_of, with_votes
 
 GONE = NotKnown(answers.NO_LINK)

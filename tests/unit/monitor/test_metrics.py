@@ -23,7 +23,7 @@ from corral.base.ids import MemberId
 from corral.base.time import SECOND
 from corral.cli.main import main
 from corral.guests.pure.records import NAME as GUESTS
-from corral.guests.pure.records import Host, Replica, Restart
+from corral.guests.pure.records import Host, Restart
 from corral.guests.pure.status import GuestStatus, HostStatus, pack
 from corral.ipc.answers import (
     NO_ANSWER,
@@ -45,6 +45,7 @@ from corral.monitor.metrics.images import add_guests
 from corral.monitor.metrics.samples import Families
 from corral.monitor.metrics.scrape import Scrape
 from corral.monitor.snapshot import NotKnown, Snapshot
+from corral.snapshots.replicas.results import Replica
 from tests.support.verdicts import MOUNT, NOW, snapshot_of, state_of
 
 PACKAGE = Path(serving.__file__).parent

@@ -10,13 +10,14 @@ import pytest
 from msgspec.structs import replace
 
 from corral.api.host import ProgramStatus
-from corral.guests.pure.records import NAME, VERSION, Host, Replica, Restart
+from corral.guests.pure.records import NAME, VERSION, Host, Restart
 from corral.guests.pure.status import GuestStatus, HostStatus, pack
 from corral.ipc.condition import KeptStatus
 from corral.monitor import notices, notifying
 from corral.monitor.health import verdict_of
 from corral.monitor.notifying import Notifying
 from corral.snapshots.replicas import results as directories
+from corral.snapshots.replicas.results import Replica
 from tests.support.real.stories import until
 from tests.support.verdicts import MOUNT, snapshot_of, state_of
 

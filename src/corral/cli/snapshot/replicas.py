@@ -20,9 +20,10 @@ from corral.cli.options import Period, Rate
 from corral.cli.output import json_option, print_json, print_result, print_table, tell
 from corral.cli.snapshot.subjects import local_time, opened, subject_argument
 from corral.cli.target import acts_through_member_here
-from corral.guests.pure.records import EVERY_MAX, EVERY_MIN, Replica, sendable
+from corral.guests.pure.records import EVERY_MAX, EVERY_MIN
 from corral.monitor.replicas import record
 from corral.snapshots import directories, identity
+from corral.snapshots.replicas.results import Replica, sendable
 from corral.snapshots.subject import Subject
 
 if TYPE_CHECKING:
@@ -83,7 +84,7 @@ def _recording_errors(socket: str, subject: str, target: str, every: int = 0) ->
         try:
             yield found
         except (ClusterError, OSError) as error:
-            record(socket, found, Replica(target, 0, sendable(str(error)), every))
+            record(socket, found, Replica(target, 0, sendable(str(error)), every), tell)
             raise
 
 
@@ -108,9 +109,9 @@ def send(
     target = normalized(destination)
     with _recording_errors(socket, subject, target, every or 0) as found:
         if every:
-            record(socket, found, Replica(target, every=every))
+            record(socket, found, Replica(target, every=every), tell)
         sent = Sender(found, target, tell, bandwidth).send(name)
-        record(socket, found, Replica(target, int(sent.time), sent.warning, every or 0))
+        record(socket, found, Replica(target, int(sent.time), sent.warning, every or 0), tell)
     tell(*[f"warning: {sent.warning}"] * bool(sent.warning))
     line = f"the snapshot {sent.snapshot} of {local_time(sent.time)} is in {sent.point}"
     print_result(as_json, sent, f"{line}; {sent.traffic / (1 << 20):,.1f} MiB have travelled", *sent.remarks)

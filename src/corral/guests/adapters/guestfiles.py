@@ -21,13 +21,12 @@ from msgspec.structs import replace
 from corral import ClusterError
 from corral.guests import hook
 from corral.guests.adapters import images
-from corral.guests.pure.records import Definition
 from corral.snapshots import definition as definitions
 from corral.snapshots import identity, qcow2
-from corral.snapshots.definition import TPM, TPM_STATE
+from corral.snapshots.definition import TPM, TPM_STATE, Definition
 from corral.snapshots.draft import Source
 from corral.snapshots.manifest import Item, Manifest
-from corral.snapshots.subject import Subject, opened
+from corral.snapshots.subject import OF_CORRAL, Subject, opened
 
 LINKS_MAX: Final = 40
 MARK: Final = re.compile(r"\.\d{8}-\d{6}-[0-9a-f]{4}-\d+")  # An earlier restore or move has added this to a name.
@@ -39,6 +38,10 @@ def marked(path: PurePath, mark: str, index: int) -> PurePath:
     a restore or a move, and replaces that of an earlier one."""
     plain = PurePath(MARK.sub("", path.name))
     return path.with_name(f"{plain.stem[:50]}.{mark}-{index}{plain.suffix[:8]}")
+
+
+def is_of_corral(item_path: str) -> bool:
+    return any(each in OF_CORRAL for each in PurePath(item_path).parts[1:2])
 
 
 def _names_of(given: str) -> tuple[str, str]:
@@ -117,7 +120,7 @@ class GuestFiles:
                     break
                 if not (key := self.below_mount(_trusted_path(path))):
                     raise ClusterError(f"{path} is not on a datastore that is mounted here")
-                if is_written and PurePath(key).parts[1:2] in ((hook.DIRECTORY,), (hook.SNAPSHOTS,)):
+                if is_written and is_of_corral(key):
                     raise ClusterError(f"{path} belongs to corral, and can be no disk of a guest")
                 if is_qcow2 and not skips_missing and qcow2.has_data_file(path):
                     raise ClusterError(f"{path} keeps its data in another file, which a snapshot would lack")

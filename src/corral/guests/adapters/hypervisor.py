@@ -19,9 +19,9 @@ from corral.guests.adapters import tpm
 from corral.guests.adapters.qemu import QEMU_STATE, status_of
 from corral.guests.adapters.threads import Threads
 from corral.guests.hook import PREFIX, TEST_NAME, TEST_REFUSAL
-from corral.guests.pure.records import Copy, Definition, Domain, End, Host
+from corral.guests.pure.records import Domain, End, Host
 from corral.snapshots import definition, qcow2
-from corral.snapshots.definition import Needs, Snapshots
+from corral.snapshots.definition import Copy, Definition, Needs, Snapshots
 
 QEMU_CONFIG: Final = Path("/etc/libvirt/qemu")
 QEMU_DATA: Final = Path("/var/lib/libvirt/qemu")

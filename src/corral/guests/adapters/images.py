@@ -14,10 +14,12 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from corral.guests.hook import DIRECTORY, SNAPSHOTS, is_below
-from corral.guests.pure.records import Definition, Guest, Sighting
+from corral.guests.hook import is_below
+from corral.guests.pure.records import Guest, Sighting
 from corral.snapshots import definition as definitions
+from corral.snapshots.definition import Definition
 from corral.snapshots.qcow2 import backing_file, has_raw_backing
+from corral.snapshots.subject import OF_CORRAL
 
 CHAIN_MAX: Final = 100
 SEARCH_MAX: Final = 2000  # The search for an overlay looks at so many names on each datastore.
@@ -233,7 +235,7 @@ def _in_changed_directories(top: str, since: float) -> Iterator[str]:
             has_changed, has_directories = status.st_mtime >= since, status.st_nlink != 2
             if has_changed or has_directories:
                 with os.scandir(directory) as entries:
-                    found = [each for each in islice(entries, left) if each.name not in (DIRECTORY, SNAPSHOTS)]
+                    found = [each for each in islice(entries, left) if each.name not in OF_CORRAL]
                 left -= len(found)
                 waiting += (each.path for each in found if each.is_dir(follow_symlinks=False))
                 yield from (each.path for each in found if has_changed and each.is_file(follow_symlinks=False))

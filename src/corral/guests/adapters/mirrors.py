@@ -6,8 +6,9 @@ from xml.etree.ElementTree import Element, fromstring, tostring
 
 from corral import ClusterError
 from corral.guests.adapters.hypervisor import Hypervisor
-from corral.guests.pure.records import Definition, MovedFile
+from corral.guests.pure.records import MovedFile
 from corral.snapshots import definition as definitions
+from corral.snapshots.definition import Definition
 
 
 class Progress(NamedTuple):

@@ -14,17 +14,17 @@ from pathlib import PurePath
 from typing import Final, NamedTuple, final
 
 from corral import ClusterError
-from corral.guests import hook
-from corral.guests.adapters.guestfiles import GuestFiles, marked
+from corral.guests.adapters.guestfiles import GuestFiles, is_of_corral, marked
 from corral.guests.adapters.mirrors import copies_on_read
-from corral.guests.pure.records import Definition, MovedFile, MoveOrder, Moving, sendable
+from corral.guests.pure.records import MovedFile, MoveOrder, Moving
 from corral.snapshots import definition as definitions
 from corral.snapshots import qcow2
-from corral.snapshots.definition import TPM
+from corral.snapshots.definition import TPM, Definition
 from corral.snapshots.draft import Source
 from corral.snapshots.owners import give, owner_of
+from corral.snapshots.replicas.results import sendable
 from corral.snapshots.sparse import data_in
-from corral.snapshots.subject import Pinned, Subject, opened, sync
+from corral.snapshots.subject import OF_CORRAL, SNAPSHOTS, Pinned, Subject, opened, sync
 
 HIDDEN: Final = ".corral-move-"
 SPARSE: Final = "trusted.corral.sparse"  # QEMU zeroes the holes of a raw image, which would otherwise allocate them.
@@ -57,7 +57,7 @@ class MoveFiles:
         """Returns the directory for the new files twice: as DATASTORE/PATH, and as the path for the guest's XML."""
         name = order.to if "/" in order.to else str(self._subject.mountpoint(order.to))
         path = self._files.item_path(name)
-        if not (path and os.path.isdir(name)) or PurePath(path).parts[1:2] in ((hook.DIRECTORY,), (hook.SNAPSHOTS,)):
+        if not (path and os.path.isdir(name)) or is_of_corral(path):
             raise ClusterError(f"{name} is no directory for images on a datastore; see `corral datastore list`")
         if _datastore(path) == order.source:
             raise ClusterError(f"{name} is on the datastore {order.source} itself; name another one")
@@ -268,7 +268,7 @@ class MoveFiles:
         top = self._subject.mountpoint(datastore)
         lines = [f"{sendable(path)} is left" for path in islice(_files_below(str(top)), NAMED_MAX + 1)]
         lines[NAMED_MAX:] = [f"further files are left in {top}"] * (len(lines) > NAMED_MAX)
-        if count := sum(1 for _ in top.glob(f"{hook.SNAPSHOTS}/*/*@*")):
+        if count := sum(1 for _ in top.glob(f"{SNAPSHOTS}/*/*@*")):
             lines.append(f"snapshots that need this datastore are left: {count}; see `corral snapshot list`")
         return lines or [f"no file is left on the datastore {datastore}"]
 
@@ -288,7 +288,7 @@ def _files_below(top: str) -> Iterator[str]:
         raise error
 
     for directory, directories, names in os.walk(top, onerror=fail):
-        directories[:] = sorted({*directories} - {hook.DIRECTORY, hook.SNAPSHOTS} if directory == top else directories)
+        directories[:] = sorted({*directories} - {*OF_CORRAL} if directory == top else directories)
         yield from (os.path.join(directory, name) for name in sorted(names))
         yield from filter(os.path.islink, (os.path.join(directory, name) for name in directories))
 

@@ -12,8 +12,8 @@ from typing import Any, Final, final
 
 from corral import ClusterError
 from corral.guests.adapters.hypervisor import Hypervisor
-from corral.guests.pure.records import Definition
 from corral.snapshots import definition as definitions
+from corral.snapshots.definition import Definition
 
 NOTES: Final = Path("/run/corral-guests/paused")
 AGENT_S: Final = 30  # The guest agent has so long for each answer.

@@ -27,7 +27,8 @@ from corral import ClusterError
 from corral.guests.adapters import images
 from corral.guests.adapters.threads import Threads
 from corral.guests.hook import DIRECTORY
-from corral.guests.pure.records import Definition, Guest, Records, Sighting, Trail
+from corral.guests.pure.records import Guest, Records, Sighting, Trail
+from corral.snapshots.definition import Definition
 from corral.snapshots.durable import sync_directory, write_whole
 
 UUID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")

@@ -15,9 +15,8 @@ from pathlib import Path
 from typing import Final
 
 from corral.guests.adapters.qemu import status_of
-from corral.guests.pure.records import Definition
 from corral.snapshots import definition as definitions
-from corral.snapshots.definition import TPM, TPM_STATE
+from corral.snapshots.definition import TPM, TPM_STATE, Definition
 
 QEMU_CONF: Final = Path("/etc/libvirt/qemu.conf")
 KNOWS_SHARED: Final = 10_009_000  # libvirt has the setting shared_filesystems from this version on.

@@ -16,7 +16,8 @@ from msgspec.structs import replace
 
 from corral.guests.pure import rules
 from corral.guests.pure.placement import Placement
-from corral.guests.pure.records import Definition, Domain, End, Guest, Host, Restart, Runner, Wanted
+from corral.guests.pure.records import Domain, End, Guest, Host, Restart, Runner, Wanted
+from corral.snapshots.definition import Definition
 
 STABLE_S: Final = 600  # The attempts of a guest that has run for so long are forgotten.
 ATTEMPTS_KEPT: Final = 64

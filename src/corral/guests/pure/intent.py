@@ -9,8 +9,9 @@ from typing import Final
 from msgspec.structs import replace
 
 from corral import ClusterError
-from corral.guests.pure.records import OVERLAY, Copy, Definition, Guest, MovedFile, Moving, Stage, Wanted
+from corral.guests.pure.records import OVERLAY, Guest, MovedFile, Moving, Stage, Wanted
 from corral.snapshots import definition as definitions
+from corral.snapshots.definition import Copy, Definition
 
 MOVING: Final = "its disks are being moved; wait for that, or end it with `corral guest move --abort`"
 CHANGED: Final = "it was started, stopped or changed during the move; try again"

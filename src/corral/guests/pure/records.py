@@ -6,23 +6,20 @@ from typing import Annotated, Final, NamedTuple
 
 import msgspec
 
+from corral.snapshots.definition import Definition
+from corral.snapshots.replicas.results import Replica
+
 NAME: Final = "corral:guests"  # The port and the status have this name.
 OFF_PROOFS: Final = ("powered", "manual")  # A fence with one of these proofs has ended the guests too.
 OVERLAY: Final = ".overlay"  # `corral guest snapshot` adds this to the name of an image.
 PRIORITY_MAX: Final = 100
 VERSION: Final = 2  # A service of version 1 lacks GUEST_RULES, and drops the newer fields when it rewrites a record.
-TEXT_MAX: Final = 500
 EVERY_MIN: Final = 10  # These two limit the seconds between scheduled snapshots.
 EVERY_MAX: Final = 366 * 86400
 TARGETS_MAX: Final = 4
 
 # The records have been on these datastores, and are on the last one now. Of two such lists, the longer one is newer.
 Trail = Annotated[tuple[str, ...], msgspec.Meta(min_length=1)]
-
-
-def sendable(text: str) -> str:
-    """Escapes the bytes of a path that are no UTF-8, which JSON cannot carry."""
-    return text.encode(errors="backslashreplace").decode()
 
 
 def needs_watchdog(proofs: Collection[str]) -> bool:
@@ -50,55 +47,6 @@ class End(StrEnum):
     EVACUATED = "evacuated"  # The service has shut it down, because its host shuts down.
     LOST = "lost"  # Its host has failed.
     UNKNOWN = "unknown"
-
-
-class Definition(msgspec.Struct, frozen=True):
-    """The XML of a guest, and the files that it uses. `disks` maps each target, such as vda, to its writable image.
-    `backing` maps each backing file to its modification time. `obstacle` is the reason why the guest must not be
-    restarted, if there is one.
-
-    `snapshots` has libvirt's snapshots and checkpoints of the guest, as `definition.pack` returns them. While
-    `lacks_snapshots` is set, the libvirt of the guest's host may not have them all. `backups` has the overlays that are
-    known to have no data of the guest. `recorded` has the digests of its earlier XML texts and snapshots, the newest
-    first.
-
-    If libvirt's persistent definition lacks a disk of the running guest, `xml` is the running definition, and
-    `stored_disks` has the disks of the persistent definition. Otherwise `stored_disks` is None. `stored_digest` is the
-    digest of such a persistent definition, if the present home has it.
-
-    `was_running` is set if the home has read this definition from the running guest, and no stop on purpose has
-    followed. Its block jobs then wrote to the files in `mirrors`, and its backup to those in `running_backup`."""
-
-    uuid: str
-    name: str
-    xml: str
-    memory: int
-    disks: dict[str, str]
-    datastores: tuple[str, ...] = ()
-    backing: dict[str, int] = {}
-    obstacle: str = ""
-    is_saved: bool = False  # `virsh managedsave` has saved its memory on its home.
-    cpu: str = ""  # This is the element <cpu> of the running guest.
-    snapshots: bytes = b""
-    lacks_snapshots: bool = False
-    backups: tuple[str, ...] = ()
-    recorded: tuple[str, ...] = ()
-    stored_disks: dict[str, str] | None = None
-    stored_digest: str = ""
-    was_running: bool = False
-    mirrors: tuple[str, ...] = ()
-    running_backup: tuple[str, ...] = ()
-
-
-class Copy(NamedTuple):
-    """A guest as the libvirt of one host reports it. `live` is the running definition, or None for an inactive guest.
-    `stored` is the persistent definition, or None for a transient guest. `backups` has the files to which a running
-    backup writes."""
-
-    live: Definition | None
-    stored: Definition | None
-    snapshots: bytes = b""
-    backups: tuple[str, ...] = ()
 
 
 class Runner(msgspec.Struct, frozen=True):
@@ -137,25 +85,6 @@ class Schedule(msgspec.Struct, frozen=True):
     keep: Annotated[dict[str, int], msgspec.Meta(min_length=1)]
     send: Annotated[tuple[str, ...], msgspec.Meta(max_length=TARGETS_MAX)] = ()
     bandwidth: Annotated[int, msgspec.Meta(ge=0, le=1 << 50)] = 0
-
-
-class Replica(msgspec.Struct, frozen=True):
-    """The last point of a guest in `target` has the snapshot of this time of day, or `time` is 0. The last transfer has
-    failed with `error`. In a status, `every` is the period of the schedule, if that has this target."""
-
-    target: str
-    time: int = 0
-    error: str = ""
-    every: int = 0
-
-
-class Sending(msgspec.Struct, frozen=True):
-    """The order for a scheduled transfer. `mounts` has the mount point of each datastore that works."""
-
-    uuid: str
-    target: str
-    bandwidth: int
-    mounts: dict[str, str]
 
 
 class Restoring(msgspec.Struct, frozen=True):

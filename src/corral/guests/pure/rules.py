@@ -16,24 +16,14 @@ from msgspec.structs import replace
 
 from corral import ClusterError
 from corral.guests.pure import intent as moves
-from corral.guests.pure.records import (
-    TARGETS_MAX,
-    TEXT_MAX,
-    VERSION,
-    Definition,
-    End,
-    Guest,
-    Host,
-    Replica,
-    Restoring,
-    Runner,
-    Schedule,
-    Wanted,
-)
-from corral.snapshots.definition import digest, image_digests, in_place_of, replaces_disk
+from corral.guests.pure.records import TARGETS_MAX, VERSION, End, Guest, Host, Restoring, Runner, Schedule, Wanted
+from corral.snapshots.definition import Definition, digest, image_digests, in_place_of, replaces_disk
+from corral.snapshots.replicas.results import TEXT_MAX, Replica
 
 Label = Callable[[int], str]  # It returns the name of a node.
 
+SPARED_S: Final = 86400  # A schedule deletes nothing for so long after a restore.
+SPARED_MAX: Final = 25  # That ends early when so many snapshots have expired.
 UNRECORDED: Final = "its host has reported a change of its disks, and could not record it"
 RESTORING: Final = "a snapshot of it is being restored"
 REASONS: Final = {
@@ -215,6 +205,16 @@ def scheduled(guest: Guest, schedule: Schedule | None) -> Guest:
     """Returns the record with another schedule. It forgets the replicas that this schedule does not send."""
     replicas = tuple(each for each in guest.replicas if schedule and each.target in schedule.send)
     return replace(guest, schedule=schedule, replicas=replicas, restored_at=0)
+
+
+def is_spared(guest: Guest, now: float) -> bool:
+    return bool(guest.restored_at) and abs(now - guest.restored_at) < SPARED_S
+
+
+def may_prune(guest: Guest, owed: int, now: float) -> bool:
+    """Returns whether a schedule may delete snapshots, of which `owed` have expired. An operator who looks for a good
+    snapshot stops the guest, and then restores and starts one after the other."""
+    return bool(guest.runners) and (not is_spared(guest, now) or owed >= SPARED_MAX)
 
 
 def sending_host(guest: Guest, hosts: Iterable[Host]) -> int:

@@ -1,5 +1,6 @@
 """The status that each host leaves with its corrald, from which all tools show the guests. This is pure code."""
 
+import math
 import zlib
 from collections.abc import Mapping
 from typing import Final, Literal, NamedTuple
@@ -9,8 +10,10 @@ from msgspec.structs import replace
 
 from corral import ProgramStatus
 from corral.guests.pure.placement import Placement
-from corral.guests.pure.records import PAUSED, TEXT_MAX, Definition, Guest, Host, Replica, Restart, Wanted
+from corral.guests.pure.records import PAUSED, Guest, Host, Restart, Wanted
 from corral.guests.pure.rules import Label
+from corral.snapshots.definition import Definition
+from corral.snapshots.replicas.results import TEXT_MAX, Replica
 
 PACKED_MAX: Final = 60_000  # This is the limit of `Cluster.set_status`.
 UNPACKED_MAX: Final = 8 << 20
@@ -148,6 +151,18 @@ def overview(statuses: Mapping[int, ProgramStatus]) -> Overview:
                 if (guest.state, guest.node) == ("running", node):
                     guests[name] = replace(guest, state="paused", why=finding.text)
     return Overview(hosts, list(guests.values()), sorted(statuses.keys() - hosts.keys()))
+
+
+def doubt_about(seen: Overview, datastore: str) -> str:
+    """Returns a sentence if a guest may need the datastore although no status shows that, or ""."""
+    doubt = f"a protected guest may still need the datastore {datastore}, because"
+    if damaged := [each.name for each in seen.guests if each.state == "damaged"]:
+        return f"{doubt} the record {damaged[0]} is damaged; see `corral health`"
+    # Only the first hosts that can read the records report the guests.
+    first = min((node for node, each in seen.hosts.items() if each.host.has_records), default=math.inf)
+    if not seen.guests and ((seen.hosts and first == math.inf) or any(node < first for node in seen.silent)):
+        return f"{doubt} no host reports the records; see `corral health`, or stop corral-guests if it has no guests"
+    return ""
 
 
 def without_place(seen: Overview, failed: int) -> tuple[list[GuestStatus], list[GuestStatus]]:

@@ -7,10 +7,11 @@ from msgspec.structs import replace
 
 from corral import ClusterError
 from corral.guests.pure import rules
-from corral.guests.pure.records import Definition, Guest
+from corral.guests.pure.records import Guest
 from corral.guests.pure.rules import Start
 from corral.guests.serving.service import Service
 from corral.snapshots import definition as definitions
+from corral.snapshots.definition import Definition
 
 ADMIT_S: Final = 45
 MARK_S: Final = 15  # For a migration, libvirt calls the hook with "prepare" within this time after "migrate".

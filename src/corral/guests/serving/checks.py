@@ -16,12 +16,9 @@ from corral.guests.pure.records import (
     CANNOT_RECEIVE,
     CANNOT_SEND,
     CANNOT_START,
-    TEXT_MAX,
     UNCHECKED,
     UNREACHED,
     VERSION,
-    Copy,
-    Definition,
     Finding,
     Guest,
     Host,
@@ -30,6 +27,8 @@ from corral.guests.pure.records import (
 from corral.guests.serving.local import LocalHost
 from corral.guests.serving.recorder import Recorder
 from corral.snapshots import definition as definitions
+from corral.snapshots.definition import Copy, Definition
+from corral.snapshots.replicas.results import TEXT_MAX
 
 CHECK_S: Final = 300
 FAILED_S: Final = 30  # A check that has failed is repeated after this time, so that its warning ends soon.

@@ -7,8 +7,9 @@ from contextlib import contextmanager
 from typing import Any, Final, final
 
 from corral import ClusterError
-from corral.guests.pure.records import TEXT_MAX, Finding, sendable
+from corral.guests.pure.records import Finding
 from corral.guests.serving.service import Service
+from corral.snapshots.replicas.results import TEXT_MAX, sendable
 
 LOOK_S: Final = 5  # Work that has failed is tried again after this time.
 

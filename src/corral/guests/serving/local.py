@@ -13,19 +13,8 @@ import corral
 from corral.guests.adapters.hypervisor import Hypervisor
 from corral.guests.adapters.ledger import Entry, Ledger
 from corral.guests.adapters.qemu import Qemus
-from corral.guests.pure.records import (
-    PAUSED,
-    Copy,
-    Domain,
-    End,
-    Finding,
-    Records,
-    Runner,
-    Testimony,
-    Trail,
-    needs_watchdog,
-)
-from corral.snapshots.definition import image_digests
+from corral.guests.pure.records import PAUSED, Domain, End, Finding, Records, Runner, Testimony, Trail, needs_watchdog
+from corral.snapshots.definition import Copy, image_digests
 
 LIBVIRT_S: Final = 15  # libvirt counts as hanging after this time.
 GRACE_SHARE: Final = 5 / 6  # A planned restart may take this share of the time after which the keeper halts guests.

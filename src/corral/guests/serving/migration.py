@@ -12,10 +12,11 @@ from corral import ClusterError
 from corral.guests.adapters.hypervisor import JOB_S
 from corral.guests.pure import intent as moves
 from corral.guests.pure.placement import Placement
-from corral.guests.pure.records import UNREACHED, Copy, Guest, Host, Records, Wanted
+from corral.guests.pure.records import UNREACHED, Guest, Host, Records, Wanted
 from corral.guests.serving.checks import TOO_MANY, all_know_rules
 from corral.guests.serving.service import SETTLE_S, Service
 from corral.snapshots import definition as definitions
+from corral.snapshots.definition import Copy
 
 DRAIN_S: Final = 120  # A drained host takes no guests for so long, which is enough to put it on standby.
 THAW_S: Final = 60  # A migration waits so long for the end of a snapshot.

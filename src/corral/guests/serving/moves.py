@@ -21,11 +21,12 @@ from corral.guests.adapters.mirrors import Mirrors
 from corral.guests.adapters.movefiles import MoveFiles, Plan
 from corral.guests.adapters.threads import Threads
 from corral.guests.pure import intent
-from corral.guests.pure.records import UNFINISHED_MOVE, Copy, Definition, Guest, MovedFile, MoveOrder, Moving, Stage
+from corral.guests.pure.records import UNFINISHED_MOVE, Guest, MovedFile, MoveOrder, Moving, Stage
 from corral.guests.serving.chores import LOOK_S, Chores, catching_bugs
 from corral.guests.serving.service import SETTLE_S, Service
 from corral.guests.serving.snapshots import PAUSE_S, Work
 from corral.snapshots import restoring
+from corral.snapshots.definition import Copy, Definition
 
 POLL_S: Final = 0.5
 PAUSED_POLL_S: Final = 0.02

@@ -25,8 +25,6 @@ from corral.guests.pure.records import (
     CANNOT_SEND,
     CANNOT_START,
     KEPT_EDIT,
-    Copy,
-    Definition,
     Domain,
     End,
     Finding,
@@ -36,6 +34,7 @@ from corral.guests.pure.records import (
 )
 from corral.guests.serving.local import LocalHost, Observation
 from corral.snapshots import definition as definitions
+from corral.snapshots.definition import Copy, Definition
 
 LIMIT_S: Final = 3  # The work that takes longer is continued in the next step.
 UNEXAMINED: Final = "its new disks are not examined yet"

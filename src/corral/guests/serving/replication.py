@@ -15,9 +15,10 @@ import msgspec
 
 from corral import ClusterError
 from corral.guests.pure import rules
-from corral.guests.pure.records import Guest, Replica, Sending
+from corral.guests.pure.records import Guest
 from corral.guests.serving.chores import LOOK_S
 from corral.guests.serving.service import Service
+from corral.snapshots.replicas.results import Replica, Sending
 
 TRANSFERS_MAX: Final = 2  # A host makes so many transfers to each target at a time.
 TURN_S: Final = 600  # After this time, a transfer gives way to those that wait.

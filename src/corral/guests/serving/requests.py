@@ -11,24 +11,15 @@ from msgspec.structs import replace
 from corral import ClusterError
 from corral.guests.pure import intent as moves
 from corral.guests.pure import rules
-from corral.guests.pure.records import (
-    OVERLAY,
-    Copy,
-    Definition,
-    End,
-    Guest,
-    MoveOrder,
-    Replica,
-    Schedule,
-    Wanted,
-    sendable,
-)
+from corral.guests.pure.records import OVERLAY, End, Guest, MoveOrder, Schedule, Wanted
 from corral.guests.serving.migration import Mover
 from corral.guests.serving.moves import GuestMoves
 from corral.guests.serving.service import Service
 from corral.guests.serving.snapshots import GuestSnapshots
 from corral.snapshots import definition as definitions
 from corral.snapshots import retention
+from corral.snapshots.definition import Copy, Definition
+from corral.snapshots.replicas.results import Replica, sendable
 
 ENDING_S: Final = 15  # A start waits so long for the end of a guest that was told to stop.
 
@@ -292,8 +283,8 @@ class Requests:
         every, rule = retention.period_text(guest.schedule.every), retention.text_of(guest.schedule.keep)
         limit = f", at {guest.schedule.bandwidth / (1 << 20):,.2f} MiB/s at most" * bool(guest.schedule.bandwidth)
         first = f"the guest {guest.name} gets a snapshot every {every} while it runs, and keeps {rule}"
-        if retention.is_spared(guest, self._service.machine.time_of_day()):
-            first += f"; for a day after its restore, none is deleted until {retention.SPARED_MAX} have expired"
+        if rules.is_spared(guest, self._service.machine.time_of_day()):
+            first += f"; for a day after its restore, none is deleted until {rules.SPARED_MAX} have expired"
         return Reply([first, *(f"each snapshot is sent to {each}{limit}" for each in guest.schedule.send), *ended])
 
     async def _sent(self, request: Request) -> Reply:

@@ -21,7 +21,6 @@ from corral.guests.pure.engine import Facts, Plan, Restarter
 from corral.guests.pure.records import (
     NAME,
     OFF_PROOFS,
-    TEXT_MAX,
     VERSION,
     Domain,
     End,
@@ -37,6 +36,7 @@ from corral.guests.serving.checks import Checker, Scene
 from corral.guests.serving.local import LocalHost, Machine, Observation
 from corral.guests.serving.peers import Peers
 from corral.guests.serving.recorder import Recorder
+from corral.snapshots.replicas.results import TEXT_MAX
 
 IDLE_S: Final = 30  # The engine takes a step after this time, or after BUSY_S while a start is pending.
 BUSY_S: Final = 1

@@ -19,10 +19,11 @@ from corral.guests.adapters.pause import Pause
 from corral.guests.adapters.threads import Threads
 from corral.guests.pure import intent as moves
 from corral.guests.pure import rules
-from corral.guests.pure.records import NO_SNAPSHOT, PAUSED, Definition, Guest, Records, Restoring, Schedule, Wanted
+from corral.guests.pure.records import NO_SNAPSHOT, PAUSED, Guest, Records, Restoring, Schedule, Wanted
 from corral.guests.serving.chores import LOOK_S, Chores, catching_bugs
 from corral.guests.serving.service import Service
 from corral.snapshots import restoring, retention
+from corral.snapshots.definition import Definition
 from corral.snapshots.draft import Draft, Source
 from corral.snapshots.manifest import Consistency, Manifest
 from corral.snapshots.subject import GUEST, Subject
@@ -349,12 +350,12 @@ class GuestSnapshots:
                     automatic = [each for each in snapshots if each.is_automatic and each.time <= now]
                     made = [each for each in automatic if began <= each.time]
                     owed = len(retention.expired(snapshots, schedule.keep, automatic[-1])) if automatic else 0
-                    prunes = retention.may_prune(guest, owed, now)
+                    prunes = rules.may_prune(guest, owed, now)
                     # The next snapshot may not delete these: it can lack the space, or find the guest off again.
-                    if prunes and owed and (not made or made[-1].consistency == "off" or owed >= retention.SPARED_MAX):
+                    if prunes and owed and (not made or made[-1].consistency == "off" or owed >= rules.SPARED_MAX):
                         await work.in_thread(work.subject.lock)()
                         latest = await self._service.record(uuid)  # An operator may have acted meanwhile.
-                        if prunes := latest.schedule == schedule and retention.may_prune(latest, owed, now):
+                        if prunes := latest.schedule == schedule and rules.may_prune(latest, owed, now):
                             await work.in_thread(work.subject.prune)(schedule.keep, automatic[-1])
                 if not made:
                     await self.create(guest, "", schedule.keep if prunes else retention.ALL)

@@ -12,7 +12,7 @@ from pathlib import Path
 import msgspec
 
 from corral import ClusterError
-from corral.guests.pure.records import TEXT_MAX, Replica, Sending, sendable
+from corral.snapshots.replicas.results import TEXT_MAX, Replica, Sending, sendable
 from corral.snapshots.replicas.sender import Sender, Stopped
 from corral.snapshots.subject import GUEST, Subject
 

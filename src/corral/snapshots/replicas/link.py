@@ -11,8 +11,8 @@ from typing import Final, TypeVar, final
 import msgspec
 
 from corral import ClusterError
-from corral.guests.pure.records import TEXT_MAX
 from corral.snapshots.replicas.messages import VERSION, Failed, Message, Working
+from corral.snapshots.replicas.results import TEXT_MAX
 
 if sys.version_info >= (3, 14):
     from compression import zstd

@@ -12,7 +12,6 @@ from pathlib import Path
 from typing import Final
 
 from corral import ClusterError
-from corral.guests.pure.records import sendable
 from corral.snapshots.durable import sync_directory
 from corral.snapshots.manifest import Item
 from corral.snapshots.replicas import content, expiry, points
@@ -32,6 +31,7 @@ from corral.snapshots.replicas.messages import (
     Verify,
     Working,
 )
+from corral.snapshots.replicas.results import sendable
 from corral.snapshots.subject import try_lock
 
 LOCK_S: Final = 30

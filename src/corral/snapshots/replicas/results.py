@@ -1,4 +1,4 @@
-"""The results of the transfers of directories, for health and the metrics. This is pure code.
+"""The orders and the results of transfers, for health and the metrics. This is pure code.
 
 A directory has no record as a protected guest has. So the command that sends it sets a permanent status, one for each
 directory and target.
@@ -11,12 +11,35 @@ from typing import Final
 
 import msgspec
 
-from corral.guests.pure.records import TEXT_MAX, Replica
-
+TEXT_MAX: Final = 500
 PREFIX: Final = "corral:replica:"
 UNWATCHED_MAX: Final = 500  # So many results without a period are kept.
 ERRORS_MAX: Final = 100  # So many results have the text of their error, so that all have room for a failure.
 NO_ROOM: Final = "the output of `corral snapshot send` has the cause"
+
+
+def sendable(text: str) -> str:
+    """Escapes the bytes of a path that are no UTF-8, which JSON cannot carry."""
+    return text.encode(errors="backslashreplace").decode()
+
+
+class Replica(msgspec.Struct, frozen=True):
+    """The last point of a guest in `target` has the snapshot of this time of day, or `time` is 0. The last transfer has
+    failed with `error`. In a status, `every` is the period of the schedule, if that has this target."""
+
+    target: str
+    time: int = 0
+    error: str = ""
+    every: int = 0
+
+
+class Sending(msgspec.Struct, frozen=True):
+    """The order for a scheduled transfer. `mounts` has the mount point of each datastore that works."""
+
+    uuid: str
+    target: str
+    bandwidth: int
+    mounts: dict[str, str]
 
 
 class Result(msgspec.Struct, frozen=True):
