@@ -19,7 +19,7 @@ from bench.common import Results, Row, Spent, corralds, participants
 from tests.support.guests.real import define, processes, qemu_of
 
 from corral.guests import operations
-from corral.guests.keeper import ISOLATION_S
+from corral.guests.pure.records import ISOLATION_S
 from corral.guests.serving.checks import CHECK_S
 from corral.ipc import log
 from corral.localcluster.cluster import ask

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from corral.guests.keeper import ISOLATION_S
+from corral.guests.pure.records import ISOLATION_S
 from tests.support import builds, proxmox
 from tests.support.san import shape as names
 from tests.support.san.array import Array

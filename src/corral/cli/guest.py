@@ -16,10 +16,7 @@ from corral.cli.operations import run_operation
 from corral.cli.options import Rate, Size, Time, yes_option
 from corral.cli.output import confirm_unless, json_option, print_json, print_table, tell
 from corral.cli.target import acts_on_own_node, acts_through_member_here, asks_member
-from corral.guests.keeper import ISOLATION_S, WATCHDOG
-from corral.guests.pure.records import PRIORITY_MAX, MoveOrder
-from corral.guests.pure.status import NO_SERVICE, GuestStatus
-from corral.guests.serving.local import EVACUATION_S
+from corral.guests import EVACUATION_S, ISOLATION_S, NO_SERVICE, PRIORITY_MAX, WATCHDOG, GuestStatus, MoveOrder
 from corral.monitor.guests import guests_in
 from corral.monitor.snapshot import Snapshot, snapshot_at
 

@@ -1,6 +1,6 @@
 """Restarts the guests of libvirt when their host fails (docs/internals/design/guests.md).
 
-This is an application of corral. It imports only the module `corral`, and keeps its state in files on a datastore.
+This application of corral uses only the public API and `corral.snapshots`, and keeps its state on a datastore.
 
 Each host runs two processes. The *service* starts guests and keeps their state. The *keeper* halts the guests of a host
 that has lost the cluster. The package uses these terms:
@@ -16,38 +16,56 @@ that has lost the cluster. The package uses these terms:
     halted     suspended with SIGSTOP, so that the same QEMU process can continue later
     step       one round in which a service reads the records, asks libvirt, and stores the changes
 
-GUEST-1 to GUEST-9 are invariants (docs/internals/invariants.md). These are the modules:
+GUEST-1 to GUEST-9 and MOVE-1 to MOVE-4 are invariants (docs/internals/invariants.md). Imports go down this list, and
+other packages use only the programs and the names below.
 
-    pure         records     the record of a guest, and the announcement of a host
-                 rules       the changes of one record: a start is admitted, a guest runs, a guest has ended
-                 engine      the choice of the guests that start, and of their order
-                 placement   the choice of a host
-                 definition  the disks, files, devices and snapshots of a guest
-                 status      the status of a host, from which health, `explain` and the dashboard are made
-    the outside  store       the records on the datastore
-                 images      the disk images
-                 qcow2       the headers of qcow2 images
-                 ledger      the local notes about guests that run here
-                 durable     the replacement of small files
-                 sparse      the data and the holes of a file
-                 hypervisor  libvirt
-                 qemu        the processes of QEMU
-                 tpm         the lock of swtpm
-                 peers       the services of the other hosts
-                 threads     the threads for calls that may hang
-    the service  service     carries out the decisions of the engine
-                 local       observes this host
-                 recorder    keeps the definitions up to date
-                 checks      judges whether this host could start, receive and send each guest
-                 admission   answers the hook
-                 migration   moves guests away
-                 requests    carries out the commands of operators
-                 snapshots   makes, restores and schedules snapshots; it is a package with its own terms
-                 moves       moves the files of guests to another datastore; it is a package too
-                 chores      runs the work of these two packages in the background
-                 replicas    sends snapshots to other machines, and receives them there; it is a package too
-    programs     main        starts the keeper and the service
-                 keeper      halts the guests of an isolated host, and feeds the watchdog
-                 hook        asks the service before libvirt starts a guest
-                 operations  sends the requests of `corral guest`
+    programs   `main` starts the `keeper` and the service, and `operations` sends the requests of `corral guest`
+    serving    the service: it restarts, migrates and moves guests, and makes and sends their snapshots
+    adapters   libvirt, QEMU, the records and the images on the datastores, and the files of this host
+    pure       the records, the rules for their changes, and the decisions
+
+The program `hook` imports nothing of corral, so any layer may use it. Installed hooks name its file, and running
+keepers name the module `main`, so these two must not move.
 """
+
+from corral.guests.pure.records import (
+    CANNOT_RECEIVE,
+    CANNOT_SEND,
+    CANNOT_START,
+    EVACUATION_S,
+    EVERY_MAX,
+    EVERY_MIN,
+    ISOLATION_S,
+    KEPT_EDIT,
+    NAME,
+    NO_SNAPSHOT,
+    PRIORITY_MAX,
+    TAKEN,
+    TARGETS_MAX,
+    UNCHECKED,
+    UNFINISHED_MOVE,
+    UNREACHED,
+    VERSION,
+    WATCHDOG,
+    Host,
+    MoveOrder,
+    Schedule,
+    needs_watchdog,
+)
+from corral.guests.pure.status import (
+    ACTIVE,
+    NO_SERVICE,
+    GuestStatus,
+    Overview,
+    doubt_about,
+    is_recent,
+    overview,
+    without_place,
+)
+
+__all__ = [
+    "ACTIVE", "CANNOT_RECEIVE", "CANNOT_SEND", "CANNOT_START", "EVACUATION_S", "EVERY_MAX", "EVERY_MIN", "ISOLATION_S",
+    "KEPT_EDIT", "NAME", "NO_SERVICE", "NO_SNAPSHOT", "PRIORITY_MAX", "TAKEN", "TARGETS_MAX", "UNCHECKED",
+    "UNFINISHED_MOVE", "UNREACHED", "VERSION", "WATCHDOG", "GuestStatus", "Host", "MoveOrder", "Overview", "Schedule",
+    "doubt_about", "is_recent", "needs_watchdog", "overview", "without_place",
+]  # fmt: skip

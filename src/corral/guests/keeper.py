@@ -22,12 +22,9 @@ from msgspec.structs import replace
 import corral
 from corral.guests.adapters.ledger import Entry, Ledger, Promise
 from corral.guests.adapters.qemu import Qemus
-from corral.guests.pure.records import needs_watchdog
+from corral.guests.pure.records import TAKEN, WATCHDOG, needs_watchdog
 
-ISOLATION_S: Final = 60
-WATCHDOG: Final = "/dev/watchdog"
 OPEN_AGAIN_S: Final = 10
-TAKEN: Final = f"the fencing of this node uses {WATCHDOG}; name a second device with --watchdog"
 
 log = logging.getLogger("corral.guests")
 

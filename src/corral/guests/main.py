@@ -32,12 +32,15 @@ from corral.guests.adapters.hypervisor import LAST_XML, Hypervisor, load_libvirt
 from corral.guests.adapters.ledger import Ledger
 from corral.guests.adapters.qemu import Qemus
 from corral.guests.adapters.store import RECORD_MAX, Store
-from corral.guests.keeper import ISOLATION_S, Keeper, Tools
+from corral.guests.keeper import Keeper, Tools
+from corral.guests.pure.records import EVACUATION_S, ISOLATION_S
 from corral.guests.serving.admission import Admission
-from corral.guests.serving.local import EVACUATION_S, Machine
+from corral.guests.serving.local import Machine
 from corral.guests.serving.replication import Replication
 from corral.guests.serving.requests import Requests
 from corral.guests.serving.service import Service
+
+__all__ = ["Settings", "load_libvirt", "serve"]
 
 STATE: Final = Path(hook.STATE)
 RUNTIME: Final = Path("/run/corral-guests")

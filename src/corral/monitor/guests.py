@@ -6,7 +6,8 @@ from typing import Any, Final, Literal
 from corral.base.capabilities import Capability
 from corral.base.ids import NodeId
 from corral.base.text import quoted, shell_word
-from corral.guests.pure.records import (
+from corral.guests import (
+    ACTIVE,
     CANNOT_RECEIVE,
     CANNOT_SEND,
     CANNOT_START,
@@ -17,17 +18,20 @@ from corral.guests.pure.records import (
     UNFINISHED_MOVE,
     UNREACHED,
     VERSION,
+    GuestStatus,
     Host,
+    Overview,
+    is_recent,
+    overview,
+    without_place,
 )
-from corral.guests.pure.status import ACTIVE, GuestStatus, Overview, is_recent, overview, without_place
 from corral.monitor.findings import HealthFinding
 from corral.monitor.hostchecks import Failed
 from corral.monitor.scrubs import ago
 from corral.monitor.snapshot import Snapshot
 from corral.monitor.steps import NextStep, Site
 from corral.monitor.verdict import CheckCode
-from corral.snapshots.replicas import results as directories
-from corral.snapshots.replicas.results import Replica
+from corral.snapshots import Replica, results_in
 
 NAMED_MAX: Final = 5
 DOWN: Final = ("waiting", "failed", "paused")
@@ -46,7 +50,7 @@ def time_of(snapshot: Snapshot) -> float:
 
 
 def replicas_of_directories(snapshot: Snapshot) -> list[tuple[str, Replica]]:
-    return [(each.path, each.replica) for _, each in sorted(directories.results_in(snapshot.permanent).items())]
+    return [(each.path, each.replica) for _, each in sorted(results_in(snapshot.permanent).items())]
 
 
 def _late_replicas(snapshot: Snapshot, seen: Overview) -> Failed:

@@ -15,7 +15,7 @@ from corral.base.ids import NO_VIEW, NodeId
 from corral.base.time import SECOND
 from corral.base.view import QuorumRecord
 from corral.config.names import NodeNames
-from corral.guests.pure.records import NAME as GUESTS
+from corral.guests import NAME as GUESTS
 from corral.ipc.answers import NO_ANSWER, NO_LINK, ConfiguredNode, MembershipState, NodeState
 from corral.ipc.condition import (
     Absence,

@@ -13,17 +13,8 @@ from corral.base.errors import ClusterError
 from corral.client.host import set_status, statuses
 from corral.ipc.answers import PERMANENT_STATUSES
 from corral.ipc.condition import newest_data
-from corral.snapshots.replicas.results import (
-    Replica,
-    Result,
-    fitted,
-    results_in,
-    sendable,
-    status_name,
-    surplus,
-    updated,
-)
-from corral.snapshots.subject import GUEST, Subject
+from corral.snapshots import Replica, Result, fitted, results_in, sendable, status_name, surplus, updated
+from corral.snapshots.operations import GUEST, Subject
 
 WAIT_S: Final = 30
 

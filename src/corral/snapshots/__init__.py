@@ -1,17 +1,24 @@
-"""Snapshots of protected guests and of directories, made of clones (docs/internals/design/guests/snapshots.md).
+"""The files of snapshots and of their replicas (docs/internals/design/guests/snapshots.md).
 
-A *subject* is the guest or the directory of which snapshots are made. SNAP-1 to SNAP-5 are invariants
-(docs/internals/invariants.md). These are the modules:
+A *subject* is the guest or the directory of which snapshots are made. This package needs neither libvirt nor a service,
+and uses only the public API. `corral.guests` is built on its modules. Other packages use only `operations`, which has
+the work of `corral snapshot`, and the names below. SNAP-1 to SNAP-5 are invariants (docs/internals/invariants.md).
 
-    pure          manifest     the description of a snapshot
-                  retention    the choice of the snapshots that a rule keeps
-                  identity     the XML of a second guest that is made from a snapshot
-    the files     subject      the snapshots of one subject on the datastores, and their lock
-                  owners       the owner and the permissions of a file
-                  draft        a snapshot while it is being made
-                  restoring    the replacement of files by those of a snapshot
-    directories   directories  makes and restores the snapshots of a directory
-    guests        guestfiles   the files of a guest, and their places after a restore
-                  pause        freezes and pauses a guest, and always undoes that
-                  guests       makes, restores and schedules the snapshots of guests, in the service of their host
+    pure       `definition`, `manifest`, `retention` and `identity` describe guests and snapshots
+    files      `subject`, `draft` and `restoring` keep, make and restore snapshots; `directories` drives them
+    tools      `durable`, `owners`, `qcow2` and `sparse` handle single files
+    replicas   sends snapshots to other machines, and receives them there; it has its own terms
 """
+
+from corral.snapshots.replicas.results import (
+    Replica,
+    Result,
+    fitted,
+    results_in,
+    sendable,
+    status_name,
+    surplus,
+    updated,
+)
+
+__all__ = ["Replica", "Result", "fitted", "results_in", "sendable", "status_name", "surplus", "updated"]

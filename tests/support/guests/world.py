@@ -11,11 +11,11 @@ import msgspec
 
 import corral
 from corral.base.time import SECOND
-from corral.guests.keeper import ISOLATION_S, Keeper, Tools
-from corral.guests.pure.records import Guest, Wanted
+from corral.guests.keeper import Keeper, Tools
+from corral.guests.pure.records import EVACUATION_S, ISOLATION_S, Guest, Wanted
 from corral.guests.pure.status import overview
 from corral.guests.serving.admission import Admission
-from corral.guests.serving.local import EVACUATION_S, Machine
+from corral.guests.serving.local import Machine
 from corral.guests.serving.requests import Reply, Request, Requests
 from corral.guests.serving.service import Service
 from corral.snapshots import definition

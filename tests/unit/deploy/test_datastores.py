@@ -21,7 +21,7 @@ from corral.deploy.commands.luns import with_datastore
 from corral.deploy.disks.findings import Finding, Level
 from corral.deploy.disks.reservations import Report, UnitReport
 from corral.deploy.steps.inspection import Inspection, lun_problems
-from corral.guests.keeper import ISOLATION_S
+from corral.guests.pure.records import ISOLATION_S
 from corral.guests.serving.local import GRACE_SHARE
 from corral.mount.imagereport import guest_in
 from corral.mount.options import parse as parse_options

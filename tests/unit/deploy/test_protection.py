@@ -8,7 +8,7 @@ from corral.config.datastores import DatastoreConfig
 from corral.config.schema import NodeConfig
 from corral.deploy.adapters.shell import Failed
 from corral.deploy.steps import protection
-from corral.guests.adapters import hypervisor
+from corral.guests import main
 
 NODES = [NodeConfig(node, f"192.0.2.{node}:7400") for node in (1, 2, 3)]
 DATASTORES = DatastoreConfig("files", "/dev/a"), DatastoreConfig("vms", "/dev/b", guests=True)
@@ -36,7 +36,7 @@ def host(monkeypatch, tmp_path):
     }  # fmt: skip
     for name, value in replaced.items():
         monkeypatch.setattr(protection, name, value)
-    monkeypatch.setattr(hypervisor, "load_libvirt", str)
+    monkeypatch.setattr(main, "load_libvirt", str)
     made.set_up = lambda is_asked=True: " ".join(protection.set_up("socket", CONFIG, 1, is_asked=is_asked))
     made.enabled = lambda: [each.split()[-1] for each in made.commands if each.startswith("systemctl enable")]
     return made

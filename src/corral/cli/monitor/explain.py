@@ -12,8 +12,7 @@ from corral.cli.completion import complete_node
 from corral.cli.output import json_option, print_json, print_lines, tell
 from corral.cli.target import Target, pass_target
 from corral.client.host import statuses
-from corral.guests.pure.records import NAME
-from corral.guests.pure.status import overview
+from corral.guests import NAME, overview
 from corral.monitor.explain.choice import Target as Subject
 from corral.monitor.explain.facts import WaitFacts
 from corral.monitor.explain.gathering import Gathering, ask_cluster

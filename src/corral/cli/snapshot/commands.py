@@ -3,12 +3,12 @@
 import asyncio
 import os
 from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
 import click
 
-import corral
 from corral.base.errors import ClusterError
 from corral.cli.commands import Commands
 from corral.cli.operations import run_operation
@@ -17,11 +17,10 @@ from corral.cli.output import confirm_unless, json_option, print_json, print_res
 from corral.cli.snapshot import replicas
 from corral.cli.snapshot.subjects import local_time, mounts_at, opened, subject_argument
 from corral.cli.target import acts_through_member_here
-from corral.guests.pure.records import TARGETS_MAX, Schedule
-from corral.monitor import replicas as results
-from corral.snapshots import directories, identity, retention
-from corral.snapshots.manifest import Manifest, check_name
-from corral.snapshots.subject import GUEST, Subject, summaries
+from corral.guests import TARGETS_MAX, Schedule
+from corral.monitor.replicas import forget
+from corral.snapshots import operations
+from corral.snapshots.operations import Subject, check_name, directories, identity, retention
 
 KEEP: Final = "Delete the automatic snapshots that this rule does not keep, such as hourly=24,daily=7 or last=10."
 
@@ -72,7 +71,7 @@ def create(
     elif before or after:
         raise click.UsageError("--before and --after are for a directory; the agent of a guest has hooks of its own")
     else:
-        run_operation(socket, as_json, lambda operations: operations.take_snapshot(subject, name, rule))
+        run_operation(socket, as_json, lambda it: it.take_snapshot(subject, name, rule))
 
 
 @snapshot.command()
@@ -99,11 +98,11 @@ def restore(socket: str, subject: str, name: str, new: str | None, as_json: bool
         if "/" in subject:
             raise click.UsageError("--as is for a guest; copy the files of a directory with `corral gfs clone`")
         identity.check_name(new)
-        run_operation(socket, as_json, lambda operations: operations.restore_as(subject, name, new))
+        run_operation(socket, as_json, lambda it: it.restore_as(subject, name, new))
     elif "/" in subject:
         _change(socket, subject, as_json, lambda it: directories.restore(it, name, require_unused))
     else:
-        run_operation(socket, as_json, lambda operations: operations.restore_snapshot(subject, name))
+        run_operation(socket, as_json, lambda it: it.restore_snapshot(subject, name))
 
 
 @snapshot.command()
@@ -114,16 +113,8 @@ def restore(socket: str, subject: str, name: str, new: str | None, as_json: bool
 @acts_through_member_here
 def delete(socket: str, subject: str, name: str, *, yes: bool, as_json: bool) -> None:
     """Delete a snapshot. The guest goes on meanwhile, and all other snapshots stay as they are."""
-
-    def change(found: Subject) -> list[str]:
-        if name not in found.manifests():
-            found.find(name)
-        confirm_unless(yes, f"Delete the snapshot {name} of {subject}?")
-        found.lock()
-        found.delete(name)
-        return [f"the snapshot {name} is deleted"]
-
-    _change(socket, subject, as_json, change)
+    confirm = partial(confirm_unless, yes, f"Delete the snapshot {name} of {subject}?")
+    _change(socket, subject, as_json, lambda it: operations.delete(it, name, confirm))
 
 
 @snapshot.command()
@@ -152,9 +143,9 @@ def schedule(
     if (every is None) != (rule is None) or (off and every) or (send and not every):
         raise click.UsageError("give both --every and --keep, or only --off")
     if off and "/" in guest:
-        print_result(as_json, {"result": (line := asyncio.run(results.forget(socket, guest)))}, line)
+        print_result(as_json, {"result": (line := asyncio.run(forget(socket, guest)))}, line)
         return
-    targets = tuple(dict.fromkeys(map(replicas.normalized, send)))
+    targets = tuple(dict.fromkeys(map(operations.normalized, send)))
     if len(targets) > TARGETS_MAX or (bandwidth and not targets):
         raise click.UsageError(f"name 1 to {TARGETS_MAX} targets with --send")
     wanted = Schedule(every, rule, targets, bandwidth) if every and rule else None
@@ -169,7 +160,7 @@ def schedule(
 def list_snapshots(socket: str, subject: str | None, *, quick: bool, as_json: bool) -> None:
     """Show the snapshots of a subject, with the space that only each of them holds, and the places of their files.
     Without SUBJECT, show all subjects that have snapshots. For a directory that receives snapshots, show its points."""
-    if subject and "/" in subject and (points := replicas.points_at(subject)) is not None:
+    if subject and "/" in subject and (points := operations.points_at(subject)) is not None:
         replicas.list_points(points, as_json)
         return
     if subject and "/" in subject and not os.path.exists(socket):
@@ -178,15 +169,12 @@ def list_snapshots(socket: str, subject: str | None, *, quick: bool, as_json: bo
         _list_subjects(mounts_at(socket), as_json)
         return
     with opened(socket, subject) as found:
-        snapshots, damaged = found.listing()
-        held = found.held()
-        described = [_described(found, each, counts=not quick) | {"is_base": each.id in held} for each in snapshots]
-        is_interrupted = directories.is_being_restored(found)
+        listing = operations.listing(found, counts=not quick)
     if as_json:
-        print_json({"snapshots": described, "damaged": damaged, "is_being_restored": is_interrupted})
+        print_json(listing)
         return
-    rows = [*map(_row, described)]
-    print_table("", ("snapshot", "time", "consistency", "made", "own space", "files in"), rows)
+    described, damaged, is_interrupted = listing["snapshots"], listing["damaged"], listing["is_being_restored"]
+    print_table("", ("snapshot", "time", "consistency", "made", "own space", "files in"), [*map(_row, described)])
     tell(*(f"the manifest of the snapshot {name} cannot be used: {error}" for name, error in damaged.items()))
     tell(*(f"the snapshot {each['name']}: {each['problem']}" for each in described if each["problem"]))
     tell(*["a restore is under way, or was interrupted"] * is_interrupted)
@@ -199,29 +187,8 @@ def _row(described: dict[str, Any]) -> tuple[str, ...]:
     return described["name"], local_time(described["time"]), described["consistency"], made, space, places
 
 
-def _described(subject: Subject, manifest: Manifest, *, counts: bool) -> dict[str, Any]:
-    files, parts, exclusive, problem = {}, [], None, ""
-    try:
-        files = {str(subject.original(item.path)): str(subject.path_of(manifest, item)) for item in manifest.items}
-        parts = sorted({str(subject.part(manifest.id, manifest.datastore, it.datastore)) for it in manifest.items})
-        exclusive = sum(map(corral.exclusive_bytes, files.values())) if counts else None
-    except ClusterError as error:
-        problem = str(error)
-    return {
-        "name": manifest.name, "id": manifest.id, "uuid": manifest.uuid, "time": manifest.time,
-        "consistency": manifest.consistency, "is_automatic": manifest.is_automatic, "exclusive_bytes": exclusive,
-        "directories": parts, "files": files, "problem": problem,
-    }  # fmt: skip
-
-
 def _list_subjects(mounts: dict[str, str], as_json: bool) -> None:
-    found: list[dict[str, Any]] = []
-    for key, count, newest in summaries(mounts):
-        name = key.removeprefix(GUEST) if newest is None else newest.subject
-        if newest is not None and not key.startswith(GUEST):
-            name = os.path.join(mounts.get(newest.datastore, newest.datastore), name)
-        found.append({"subject": name, "snapshots": count, "newest": newest and newest.time})
-    found.sort(key=lambda each: str(each["subject"]))
+    found = operations.subjects_on(mounts)
     if as_json:
         print_json({"subjects": found})
     else:

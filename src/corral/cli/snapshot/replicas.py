@@ -1,17 +1,13 @@
-"""The commands that send snapshots to another machine, and that use the points there.
-
-They import their modules late, because an upgrade by a wheel alone may lack the libraries of those.
-"""
+"""The commands that send snapshots to another machine, and that use the points there."""
 
 import os
-import signal
 import stat
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
 
@@ -20,14 +16,10 @@ from corral.cli.options import Period, Rate
 from corral.cli.output import json_option, print_json, print_result, print_table, tell
 from corral.cli.snapshot.subjects import local_time, opened, subject_argument
 from corral.cli.target import acts_through_member_here
-from corral.guests.pure.records import EVERY_MAX, EVERY_MIN
+from corral.guests import EVERY_MAX, EVERY_MIN
 from corral.monitor.replicas import record
-from corral.snapshots import directories, identity
-from corral.snapshots.replicas.results import Replica, sendable
-from corral.snapshots.subject import Subject
-
-if TYPE_CHECKING:
-    from corral.snapshots.replicas.points import Point
+from corral.snapshots import Replica, operations, sendable
+from corral.snapshots.operations import Subject, normalized
 
 PERIOD: Final = Period(click.IntRange(EVERY_MIN, EVERY_MAX), plausible=300)
 
@@ -45,36 +37,6 @@ bandwidth_option = partial(
     callback=_read_bandwidth,
     help="Send at most so many bytes a second, such as 10M.",
 )
-
-
-@contextmanager
-def _importing() -> Iterator[None]:
-    try:
-        yield
-    except ModuleNotFoundError as error:
-        raise ClusterError(f"{error}; run `{sys.executable} -m pip install blake3 backports.zstd`") from None
-
-
-def normalized(target: str) -> str:
-    with _importing():
-        from corral.snapshots.replicas import sender
-    return sender.normalized(target)
-
-
-def points_at(path: str) -> "list[list[Point]] | None":
-    with suppress(ModuleNotFoundError):
-        from corral.snapshots.replicas import points
-
-        return points.find(Path(path))
-    return None
-
-
-def _last_points(path: str) -> "list[Point]":
-    with _importing():
-        from corral.snapshots.replicas import points
-    if not (found := points.find(Path(path))):
-        raise ClusterError(f"{path} has no point; `corral snapshot list DIRECTORY/` shows those of a target")
-    return [each[-1] for each in found]
 
 
 @contextmanager
@@ -102,15 +64,13 @@ def send(
     """Copy the newest snapshot to a directory on any machine with corral, through ssh.
 
     Only the changes since the last copy travel. The same command continues an interrupted transfer."""
-    with _importing():
-        from corral.snapshots.replicas.sender import Sender
     if every and "/" not in subject:
         raise click.UsageError("--every is for a directory; for a guest, use `corral snapshot schedule --send`")
     target = normalized(destination)
     with _recording_errors(socket, subject, target, every or 0) as found:
         if every:
             record(socket, found, Replica(target, every=every), tell)
-        sent = Sender(found, target, tell, bandwidth).send(name)
+        sent = operations.sender(found, target, tell, bandwidth).send(name)
         record(socket, found, Replica(target, int(sent.time), sent.warning, every or 0), tell)
     tell(*[f"warning: {sent.warning}"] * bool(sent.warning))
     line = f"the snapshot {sent.snapshot} of {local_time(sent.time)} is in {sent.point}"
@@ -123,12 +83,9 @@ def receive(directory: Path) -> None:
     """Store the snapshot that `send` brings through ssh. This needs neither root nor a cluster.
 
     As the forced command of a key in authorized_keys, it lets that key add points, and nothing else."""
-    with _importing():
-        from corral.snapshots.replicas.link import Link
-        from corral.snapshots.replicas.receiver import serve
     if not all(stat.S_IFMT(os.fstat(each).st_mode) in (stat.S_IFIFO, stat.S_IFSOCK) for each in (0, 1)):
         raise click.UsageError("`corral snapshot send` starts this command; it cannot use a terminal or a file")
-    sys.exit(not serve(directory, Link(0, 1)))
+    sys.exit(not operations.receive(directory))
 
 
 @click.command()
@@ -142,21 +99,14 @@ def verify(socket: str, subject: str, destination: str | None, *, name: str, as_
 
     On the receiver, give only the PATH of a point, of a subject or of the whole directory. That compares the point, or
     each last point, with the hashes that came with it."""
-    with _importing():
-        from corral.snapshots.replicas.content import seldom
-        from corral.snapshots.replicas.sender import Sender
-    intact, damaged = [], {}
+    intact, damaged = list[str](), dict[str, str]()
     if destination is not None:
         with _recording_errors(socket, subject, target := normalized(destination)) as found:
-            intact.append(Sender(found, target, tell).verify(name))
+            intact.append(operations.sender(found, target, tell).verify(name))
     elif name:
         raise click.UsageError("--snapshot needs a target; on the receiver, give the path of the point")
-    for point in _last_points(subject) if destination is None else ():
-        try:
-            point.verify(seldom(lambda text: tell(f"this host {text}")))
-            intact.append(str(point.path))
-        except ClusterError as error:
-            damaged[str(point.path)] = str(error)
+    else:
+        intact, damaged = operations.verify_points(subject, tell)
     lines = *(f"the point {each} is intact" for each in intact), *damaged.values()
     print_result(as_json, {"intact": intact, "damaged": damaged}, *lines)
     sys.exit(bool(damaged))
@@ -174,33 +124,11 @@ def recover(point: str, *, to: str, new: str | None, uri: str, quick: bool, trus
     """Define a guest from clones or copies of the files of a point. It does not start the guest.
 
     POINT is the path of a point, or that of a subject for its last point. A point of a directory gives only files."""
-    with _importing():
-        from corral.snapshots.replicas.recovery import Order, Recovery
-    if new is not None:
-        identity.check_name(new)
-    found, *others = _last_points(point)
-    if others:
-        raise ClusterError(f"{point} has several subjects; name a point that `corral snapshot list` shows for it")
-    for number in directories.SIGNALS:
-        signal.signal(number, signal.default_int_handler)
-    lines = Recovery(found, Order(Path(os.path.abspath(to)), new or "", uri, quick, trust), tell).run()
+    lines = operations.recover(point, to, new, uri, tell, is_quick=quick, is_trusted=trust)
     print_result(as_json, {"result": "\n".join(lines)}, *lines)
 
 
-def _described(point: "Point") -> dict[str, Any]:
-    found: dict[str, Any] = dict.fromkeys(("subject", "name", "time", "consistency", "arrived", "files"))
-    with suppress(ValueError):  # The copy of a point may have another name.
-        found["arrived"] = point.arrival
-    try:
-        it = point.note.manifest
-    except (ClusterError, OSError) as error:
-        return found | {"path": str(point.path), "problem": str(error)}
-    found |= {"subject": it.subject, "name": it.name, "time": it.time, "consistency": it.consistency}
-    return found | {"path": str(point.path), "problem": "", "files": [str(point.file(each)) for each in it.items]}
-
-
-def list_points(subjects: "list[list[Point]]", as_json: bool) -> None:
-    described = [_described(point) for points in subjects for point in points]
+def list_points(described: list[dict[str, Any]], as_json: bool) -> None:
     if as_json:
         print_json({"points": described})
         return

@@ -1,18 +1,15 @@
 """Finds the guest or the directory that a command names."""
 
 import os
-import signal
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from typing import Final
 
 import click
 
 from corral.base.errors import ClusterError
 from corral.cli.operations import working_mounts
-from corral.snapshots import directories
-from corral.snapshots.subject import GUEST, Subject, summaries
+from corral.snapshots import operations
 
 OF_USER: Final = (
     "snapshots need a cluster that root has started, and an ordinary user has started this one; start another one "
@@ -33,35 +30,8 @@ def mounts_at(socket: str) -> dict[str, str]:
     return mounts
 
 
-def _subject(name: str, mounts: dict[str, str]) -> Subject:
-    """Finds a guest by its snapshots, so that it need not be protected any more."""
-    if "/" in name:
-        return directories.subject_of(name, mounts)
-    if any((by_uuid := Subject(GUEST + name, mounts)).places()):
-        return by_uuid
-    found = [it for it in summaries(mounts, GUEST) if it.newest and it.newest.subject == name]
-    if not found:
-        raise ClusterError("no snapshot belongs to a guest of this name; `corral snapshot list` shows all subjects")
-    if found[1:]:
-        uuids = ", ".join(each.key.removeprefix(GUEST) for each in found)
-        raise ClusterError(f"several guests have had this name; use one of their UUIDs: {uuids}")
-    return Subject(found[0].key, mounts)
-
-
-@contextmanager
-def opened(socket: str, name: str) -> Iterator[Subject]:
-    """SIGTERM and SIGHUP end the command as an error does, so that --after still runs."""
-    mounts = mounts_at(socket)
-    for number in directories.SIGNALS:
-        signal.signal(number, signal.default_int_handler)
-    try:
-        subject = _subject(name, mounts)
-        try:
-            yield subject
-        finally:
-            subject.unlock()
-    except ClusterError as error:
-        raise ClusterError(f"{name}: {error}") from None
+def opened(socket: str, name: str) -> AbstractContextManager[operations.Subject]:
+    return operations.opened(name, mounts_at(socket))
 
 
 def local_time(seconds: float | None) -> str:

@@ -38,7 +38,7 @@ from corral.deploy.steps.requests import (
 )
 from corral.deploy.waiting import Tell, Wait, steady_snapshot, wait_configured, wait_until, why_inactive
 from corral.gfs.disk.superblock import lock_table
-from corral.guests.pure.status import doubt_about
+from corral.guests import doubt_about
 from corral.ipc.condition import MountCondition
 from corral.monitor.guests import guests_in, named
 from corral.monitor.status import mounts_in

@@ -15,8 +15,8 @@ from corral.base.ids import NodeId
 from corral.config.schema import ClusterConfig
 from corral.deploy.adapters.shell import Failed, Here, last_line
 from corral.deploy.waiting import steady_snapshot
+from corral.guests import TAKEN, needs_watchdog
 from corral.guests.hook import STATE
-from corral.guests.pure.records import needs_watchdog
 from corral.ipc.answers import HOST
 from corral.monitor.guests import PAGE, guests_in
 from corral.real.watchdog import why_unusable
@@ -57,8 +57,7 @@ def set_up(socket: str, config: ClusterConfig, node: NodeId, *, is_asked: bool) 
 
 
 def _enable(socket: str, datastore: str) -> str:
-    from corral.guests.adapters.hypervisor import load_libvirt
-    from corral.guests.keeper import TAKEN
+    from corral.guests.main import load_libvirt
 
     unit, proofs = shlex.quote(f"corral-guests@{datastore}"), answer_to(HOST, socket).proofs
     try:

@@ -17,6 +17,10 @@ VERSION: Final = 2  # A service of version 1 lacks GUEST_RULES, and drops the ne
 EVERY_MIN: Final = 10  # These two limit the seconds between scheduled snapshots.
 EVERY_MAX: Final = 366 * 86400
 TARGETS_MAX: Final = 4
+ISOLATION_S: Final = 60  # These three are defaults of `corral guest serve`.
+EVACUATION_S: Final = 300
+WATCHDOG: Final = "/dev/watchdog"
+TAKEN: Final = f"the fencing of this node uses {WATCHDOG}; name a second device with --watchdog"
 
 # The records have been on these datastores, and are on the last one now. Of two such lists, the longer one is newer.
 Trail = Annotated[tuple[str, ...], msgspec.Meta(min_length=1)]

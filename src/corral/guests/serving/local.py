@@ -13,14 +13,24 @@ import corral
 from corral.guests.adapters.hypervisor import Hypervisor
 from corral.guests.adapters.ledger import Entry, Ledger
 from corral.guests.adapters.qemu import Qemus
-from corral.guests.pure.records import PAUSED, Domain, End, Finding, Records, Runner, Testimony, Trail, needs_watchdog
+from corral.guests.pure.records import (
+    EVACUATION_S,
+    PAUSED,
+    Domain,
+    End,
+    Finding,
+    Records,
+    Runner,
+    Testimony,
+    Trail,
+    needs_watchdog,
+)
 from corral.snapshots.definition import Copy, image_digests
 
 LIBVIRT_S: Final = 15  # libvirt counts as hanging after this time.
 GRACE_SHARE: Final = 5 / 6  # A planned restart may take this share of the time after which the keeper halts guests.
 ARM_S: Final = 10  # A start waits at most this long for the keeper.
 RETRY_IO_S: Final = 10
-EVACUATION_S: Final = 300
 NO_OPTIONS: Final = "its mount of the datastore {} lacks the options rw,lost=kill,grace={}"
 HALTED: Final = "its host has lost the cluster network and the LUN, and has halted it until the record can be written"
 

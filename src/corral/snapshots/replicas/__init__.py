@@ -10,13 +10,12 @@ REPL-1 to REPL-5 are invariants (docs/internals/invariants.md). These are the mo
     pure       messages    the messages between a sender and a receiver
                expiry      the choice of the points that are too old
                screening   the parts of a guest's XML that would give it access to its host
-               directories the results of the transfers of directories
+               results     the orders and the results of transfers
     both ends  link        carries the messages
                content     reads, hashes and copies files
     sending    changes     finds the blocks that a receiver lacks
                sender      sends a snapshot, or compares a point with it
-               scheduled   sends the snapshots of a schedule, in the service of a host
-               job         the process of one such transfer
+               job         the process of one scheduled transfer
     receiving  points      the points in a target
                incoming    a point while it arrives
                receiver    answers a sender

@@ -17,8 +17,8 @@ from msgspec.structs import replace
 from corral.base.errors import ClusterError
 from corral.base.ids import NodeId
 from corral.config.fence import Device, FenceConfig, Method, NodeFencing, process_fencing
-from corral.guests.adapters.hypervisor import load_libvirt
-from corral.guests.pure.status import GuestStatus, Overview
+from corral.guests import GuestStatus, Overview
+from corral.guests.main import load_libvirt
 from corral.localcluster.cluster import LocalCluster
 from corral.localcluster.demo.checks import Failed
 from corral.localcluster.demo.ha import machine

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final, final
 
-from corral.guests.pure.records import EVERY_MIN
+from corral.guests import EVERY_MIN
 from corral.localcluster.demo.checks import Failed
 from corral.localcluster.demo.ha.guests import Guest, provide_kernel
 from corral.localcluster.demo.ha.hosts import Hosts, isolate_process, until

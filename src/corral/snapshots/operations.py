@@ -1,0 +1,180 @@
+"""The work of `corral snapshot` that needs no service. All functions block, and raise ClusterError and OSError.
+
+The modules of replicas are imported late, because an upgrade by a wheel alone may lack their libraries.
+"""
+
+import os
+import signal
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import corral
+from corral import ClusterError
+from corral.snapshots import directories, identity, retention
+from corral.snapshots.manifest import Manifest, check_name
+from corral.snapshots.subject import GUEST, Subject, summaries
+
+if TYPE_CHECKING:
+    from corral.snapshots.replicas.points import Point
+    from corral.snapshots.replicas.sender import Sender
+
+__all__ = ["GUEST", "Subject", "check_name", "directories", "identity", "retention"]  # These are passed on.
+
+
+def _raise_on_signals() -> None:
+    """SIGTERM and SIGHUP then end the command as an error does, so that it cleans up, and --after still runs."""
+    for number in directories.SIGNALS:
+        signal.signal(number, signal.default_int_handler)
+
+
+def _subject(name: str, mounts: dict[str, str]) -> Subject:
+    """Finds a guest by its snapshots, so that it need not be protected any more."""
+    if "/" in name:
+        return directories.subject_of(name, mounts)
+    if any((by_uuid := Subject(GUEST + name, mounts)).places()):
+        return by_uuid
+    found = [it for it in summaries(mounts, GUEST) if it.newest and it.newest.subject == name]
+    if not found:
+        raise ClusterError("no snapshot belongs to a guest of this name; `corral snapshot list` shows all subjects")
+    if found[1:]:
+        uuids = ", ".join(each.key.removeprefix(GUEST) for each in found)
+        raise ClusterError(f"several guests have had this name; use one of their UUIDs: {uuids}")
+    return Subject(found[0].key, mounts)
+
+
+@contextmanager
+def opened(name: str, mounts: dict[str, str]) -> Iterator[Subject]:
+    _raise_on_signals()
+    try:
+        subject = _subject(name, mounts)
+        try:
+            yield subject
+        finally:
+            subject.unlock()
+    except ClusterError as error:
+        raise ClusterError(f"{name}: {error}") from None
+
+
+def delete(subject: Subject, name: str, confirm: Callable[[], object]) -> list[str]:
+    if name not in subject.manifests():
+        subject.find(name)
+    confirm()
+    subject.lock()
+    subject.delete(name)
+    return [f"the snapshot {name} is deleted"]
+
+
+def listing(subject: Subject, *, counts: bool) -> dict[str, Any]:
+    (snapshots, damaged), held = subject.listing(), subject.held()
+    described = [_described(subject, each, counts=counts) | {"is_base": each.id in held} for each in snapshots]
+    return {"snapshots": described, "damaged": damaged, "is_being_restored": directories.is_being_restored(subject)}
+
+
+def _described(subject: Subject, manifest: Manifest, *, counts: bool) -> dict[str, Any]:
+    files, parts, exclusive, problem = {}, [], None, ""
+    try:
+        files = {str(subject.original(item.path)): str(subject.path_of(manifest, item)) for item in manifest.items}
+        parts = sorted({str(subject.part(manifest.id, manifest.datastore, it.datastore)) for it in manifest.items})
+        exclusive = sum(map(corral.exclusive_bytes, files.values())) if counts else None
+    except ClusterError as error:
+        problem = str(error)
+    return {
+        "name": manifest.name, "id": manifest.id, "uuid": manifest.uuid, "time": manifest.time,
+        "consistency": manifest.consistency, "is_automatic": manifest.is_automatic, "exclusive_bytes": exclusive,
+        "directories": parts, "files": files, "problem": problem,
+    }  # fmt: skip
+
+
+def subjects_on(mounts: dict[str, str]) -> list[dict[str, Any]]:
+    found: list[dict[str, Any]] = []
+    for key, count, newest in summaries(mounts):
+        name = key.removeprefix(GUEST) if newest is None else newest.subject
+        if newest is not None and not key.startswith(GUEST):
+            name = os.path.join(mounts.get(newest.datastore, newest.datastore), name)
+        found.append({"subject": name, "snapshots": count, "newest": newest and newest.time})
+    return sorted(found, key=lambda each: str(each["subject"]))
+
+
+@contextmanager
+def _importing() -> Iterator[None]:
+    try:
+        yield
+    except ModuleNotFoundError as error:
+        raise ClusterError(f"{error}; run `{sys.executable} -m pip install blake3 backports.zstd`") from None
+
+
+def normalized(target: str) -> str:
+    with _importing():
+        from corral.snapshots.replicas import sender
+    return sender.normalized(target)
+
+
+def points_at(path: str) -> list[dict[str, Any]] | None:
+    with suppress(ModuleNotFoundError):
+        from corral.snapshots.replicas import points
+
+        if (subjects := points.find(Path(path))) is not None:
+            return [_described_point(point) for each in subjects for point in each]
+    return None
+
+
+def _last_points(path: str) -> "list[Point]":
+    with _importing():
+        from corral.snapshots.replicas import points
+    if not (found := points.find(Path(path))):
+        raise ClusterError(f"{path} has no point; `corral snapshot list DIRECTORY/` shows those of a target")
+    return [each[-1] for each in found]
+
+
+def _described_point(point: "Point") -> dict[str, Any]:
+    found: dict[str, Any] = dict.fromkeys(("subject", "name", "time", "consistency", "arrived", "files"))
+    with suppress(ValueError):  # The copy of a point may have another name.
+        found["arrived"] = point.arrival
+    try:
+        it = point.note.manifest
+    except (ClusterError, OSError) as error:
+        return found | {"path": str(point.path), "problem": str(error)}
+    found |= {"subject": it.subject, "name": it.name, "time": it.time, "consistency": it.consistency}
+    return found | {"path": str(point.path), "problem": "", "files": [str(point.file(each)) for each in it.items]}
+
+
+def sender(subject: Subject, target: str, tell: Callable[[str], None], bandwidth: int = 0) -> "Sender":
+    with _importing():
+        from corral.snapshots.replicas.sender import Sender
+    return Sender(subject, target, tell, bandwidth)
+
+
+def receive(directory: Path) -> bool:
+    with _importing():
+        from corral.snapshots.replicas import link, receiver
+    return receiver.serve(directory, link.Link(0, 1))
+
+
+def verify_points(path: str, tell: Callable[[str], None]) -> tuple[list[str], dict[str, str]]:
+    """Returns the last points at a path that are intact, and the error of each other one."""
+    with _importing():
+        from corral.snapshots.replicas.content import seldom
+    intact, damaged = [], {}
+    for point in _last_points(path):
+        try:
+            point.verify(seldom(lambda text: tell(f"this host {text}")))
+            intact.append(str(point.path))
+        except ClusterError as error:
+            damaged[str(point.path)] = str(error)
+    return intact, damaged
+
+
+def recover(point: str, to: str, name: str | None, uri: str, tell: Callable[[str], None], **options: bool) -> list[str]:
+    """The arguments are those of `recovery.Order`."""
+    with _importing():
+        from corral.snapshots.replicas.recovery import Order, Recovery
+    if name is not None:
+        identity.check_name(name)
+    found, *others = _last_points(point)
+    if others:
+        raise ClusterError(f"{point} has several subjects; name a point that `corral snapshot list` shows for it")
+    _raise_on_signals()
+    return Recovery(found, Order(Path(os.path.abspath(to)), name or "", uri, **options), tell).run()
