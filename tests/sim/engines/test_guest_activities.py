@@ -6,29 +6,10 @@ from unittest.mock import AsyncMock, Mock, patch
 import pytest
 
 from corral import ClusterError
+from corral.guests.pure.activities import CONFLICTS, Activity
 from tests.support.guests import faults, moves, snapshots
 
-HELD = {
-    "start": lambda host: [host.service.starting],
-    "migration": lambda host: [host.service.recorder.migrating],
-    "edit": lambda host: [host.service.recorder.busy],
-    "snapshot": lambda host: [host.requests.snapshots._working],
-    "pause": lambda host: [host.requests.snapshots._pausing, host.service.pausing],
-    "thaw": lambda host: [host.requests.snapshots._pausing, host.service.pausing],
-    "frozen": lambda host: [host.service.pausing],
-    "move": lambda host: [host.service.moving],
-    "cleanup": lambda host: [host.service.moving],
-    "arrival": lambda host: [],
-}
-
-
-def hold(host, name):
-    for each in HELD[name](host):
-        each.add("g")
-    if name == "arrival":
-        host.service.incoming["g"] = host.service.machine.clock()
-
-
+HELD = ("start", "arrival", "migration", "edit", "snapshot", "pause", "frozen", "thaw", "move", "cleanup")
 OCCUPIED = "it is migrating, or another command works on it; try again"
 FROZEN = "it waits: it may still be frozen or paused for a snapshot; see `corral health`"
 MOVING = "its disks are being moved; wait for that, or end it with `corral guest move --abort`"
@@ -134,7 +115,7 @@ def outcome(attempt, held):
             await asyncio.sleep(3)
             await host.request("take", "g", snapshot="old")
         began = world.now
-        hold(host, held)
+        host.service.activities.begin("g", Activity[held.upper()])
         try:
             return SKIPPED if await attempt(world, host) is False else ""
         except ClusterError as error:
@@ -146,3 +127,8 @@ def outcome(attempt, held):
 @pytest.mark.parametrize("attempt", OUTCOMES, ids=lambda attempt: attempt.__name__)
 def test_an_activity_runs_waits_or_is_refused(attempt):
     assert {held: found for held in HELD if (found := outcome(attempt, held))} == OUTCOMES[attempt]
+    assert outcome(attempt, "unprotect") == OUTCOMES[attempt].get("edit", "")
+
+
+def test_each_activity_has_a_row():
+    assert CONFLICTS.keys() == set(Activity)

@@ -7,6 +7,7 @@ from itertools import product
 from msgspec.structs import replace
 
 from corral import ClusterError
+from corral.guests.pure.activities import Activity
 from corral.guests.pure.records import CANNOT_SEND, CANNOT_START, KEPT_EDIT, End, Finding, Wanted
 from tests.support.guests import faults
 from tests.support.guests.libvirt import CD, SECRET
@@ -380,11 +381,11 @@ async def a_guest_that_its_home_defines_anew_keeps_its_checkpoints(world):
     await world.add_guest("g", 1, hosts=(1,))
     await faults.virsh(host, "change", "g", "checkpoint")
     await asyncio.sleep(30)
-    host.service.recorder.busy.add("g")
+    host.service.activities.begin("g", Activity.EDIT)
     host.libvirt.domains["g"].stored = None
     host.libvirt.crash(host.libvirt.domains["g"])
     await asyncio.sleep(30)
-    host.service.recorder.busy.clear()
+    host.service.activities.end("g", Activity.EDIT)
     await asyncio.sleep(30)
     assert (len(world.starts), len(world.marks)) == (2, 1)
     world.check_marks()

@@ -232,7 +232,7 @@ PLANTS = (
         "a_guest_goes_on_before_its_last_clone", "SNAP-5", GuestSnapshots, "_finish_running",
         "await in_thread(guest.check)()", "await in_thread(guest.end)(); await work.in_thread(draft.finish)(present)",
     ),
-    Plant("the_next_service_continues_no_guest", "SNAP-5", GuestSnapshots, "_release", "not in", "in", None, 32),
+    Plant("the_next_service_continues_no_guest", "SNAP-5", GuestSnapshots, "_release", "if not ", "if ", None, 32),
     Plant(
         "a_restored_guest_counts_as_unchanged", "REPL-4", rules, "restored", ", captured_at=0", "",
         snapshots.a_stopped_or_restored_guest_gets_one_more_snapshot_for_its_replica,

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from corral import ClusterError
 from corral.guests.pure import rules
+from corral.guests.pure.activities import Activity
 from corral.guests.pure.records import Guest
 from corral.guests.pure.rules import Start
 from corral.guests.serving.service import Service
@@ -49,17 +50,17 @@ class Admission:
                 raise ClusterError("this host still has another definition of the guest; see `corral health`")
             service.wake()
             await asyncio.sleep(0.2)
-        service.incoming[given.uuid] = service.machine.clock()
+        service.activities.begin(given.uuid, Activity.ARRIVAL, service.machine.clock())
 
     def _kind_of_start(self, given: Definition) -> Start:
         """Returns why libvirt starts a guest. A recent hook call "migrate" indicates a migration only if the guest is
         not defined here, because `virsh migrate --offline` causes that call too, and only defines the guest."""
         service = self._service
-        announced = service.incoming.pop(given.uuid, None)
+        announced = service.activities.end(given.uuid, Activity.ARRIVAL)
         is_announced = announced is not None and service.machine.clock() < announced + MARK_S
         if is_announced and not service.hypervisor.is_defined(given.name):
             return Start.MIGRATION
-        return Start.BY_SERVICE if given.uuid in service.starting else Start.BY_HAND
+        return Start.BY_SERVICE if given.uuid in service.activities.guests(Activity.START) else Start.BY_HAND
 
     async def _record(self, given: Definition) -> None:
         service, start = self._service, self._kind_of_start(given)

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from corral import ClusterError
 from corral.guests.adapters.hypervisor import JOB_S
 from corral.guests.pure import intent as moves
+from corral.guests.pure.activities import Activity
 from corral.guests.pure.placement import Placement
 from corral.guests.pure.records import UNREACHED, Guest, Host, Records, Wanted
 from corral.guests.serving.checks import TOO_MANY, all_know_rules
@@ -48,11 +49,7 @@ class Mover:
             raise ClusterError(f"{guest.definition.obstacle}; remove that cause first")
         deadline, errors = service.machine.clock() + seconds, dict[int, str]()
         with self._migrating(guest.uuid):
-            limit = min(deadline, service.machine.clock() + THAW_S)
-            while guest.uuid in service.pausing:  # It would arrive paused or frozen, and stay so.
-                if service.machine.clock() >= limit:
-                    raise ClusterError("it may still be frozen or paused for a snapshot; see `corral health`")
-                await asyncio.sleep(0.1)
+            await service.wait_turn(guest.uuid, Activity.MIGRATION, min(seconds, THAW_S))  # It would arrive paused.
             target = await self._reserve(guest.uuid, node, errors)
             await self._prepare(guest, self._origin(guest) if returns else node * (node == guest.returns_to))
             while error := await self._send(guest, target, deadline - service.machine.clock()):
@@ -100,15 +97,11 @@ class Mover:
 
     @contextmanager
     def _migrating(self, uuid: str) -> Iterator[None]:
-        migrating = self._service.recorder.migrating
-        if uuid in migrating:
-            raise ClusterError("it is migrating already")
-        migrating.add(uuid)
-        try:
-            yield
-        finally:
-            migrating.discard(uuid)
-            self._service.wake()
+        with self._service.activities.claim(uuid, Activity.MIGRATION):
+            try:
+                yield
+            finally:
+                self._service.wake()
 
     async def _copy_of(self, guest: Guest) -> Copy:
         return (await self._hypervisor.copies({guest.uuid: guest.name})).get(guest.uuid, Copy(None, None))

@@ -21,6 +21,7 @@ from corral.guests.adapters.mirrors import Mirrors
 from corral.guests.adapters.movefiles import MoveFiles, Plan
 from corral.guests.adapters.threads import Threads
 from corral.guests.pure import intent
+from corral.guests.pure.activities import MOVES, OCCUPIED, Activity
 from corral.guests.pure.records import UNFINISHED_MOVE, Guest, MovedFile, MoveOrder, Moving, Stage
 from corral.guests.serving.chores import LOOK_S, Chores, catching_bugs
 from corral.guests.serving.service import SETTLE_S, Service
@@ -227,7 +228,7 @@ class Move:
             if pauses:
                 await call(mirrors.resume)()
             raise ClusterError(f"its new images were not complete after a pause of {PAUSE_S} s; try again") from None
-        with self._service.recorder.skipping(self._uuid):
+        with self._service.activities.claim(self._uuid, Activity.EDIT):
             for file in disks:
                 await call(mirrors.pivot)(file)
             await self._for_files(self._files.sync)(disks)
@@ -310,14 +311,13 @@ class GuestMoves:
 
     def begin(self, uuid: str, order: MoveOrder) -> None:
         """Begins a move, unless the same one is under way."""
-        service = self._service
+        activities = self._service.activities
         if (running := self._running(uuid)) and running.order == order:
             return
-        if uuid in service.moving:
-            raise Busy(intent.MOVING)
-        if uuid in service.pausing | service.recorder.migrating | service.recorder.busy or self._is_closed:
-            raise Busy("it is migrating, or another command works on it; try again")
-        if len(service.moving) >= MOVES_MAX:
+        activities.require(uuid, Activity.MOVE)
+        if self._is_closed:
+            raise Busy(OCCUPIED)
+        if len(activities.guests(*MOVES)) >= MOVES_MAX:
             raise Busy(f"its host moves {MOVES_MAX} guests already; try again when one has arrived")
 
         async def run() -> list[str] | Exception:
@@ -328,10 +328,10 @@ class GuestMoves:
                 log.warning("the move of the guest %s has failed: %r", uuid, str(error))
                 return error
             finally:
-                service.moving.discard(uuid)
+                activities.end(uuid, Activity.MOVE)
 
         move = self._move_of(uuid)
-        service.moving.add(uuid)
+        activities.begin(uuid, Activity.MOVE)
         self._moves[uuid] = Running(order, move, asyncio.create_task(run()))
 
     async def follow(self, uuid: str) -> str | list[str]:
@@ -382,14 +382,11 @@ class GuestMoves:
         return lines + await tools.for_files(tools.files.remains)(order.source)
 
     async def _settle(self, uuid: str) -> None:
-        if uuid not in (moving := self._service.moving):
-            moving.add(uuid)
-            try:
-                with catching_bugs(uuid):
-                    if (await self._service.record(uuid)).home == self._service.me.node:
-                        await self._move_of(uuid).settle()
-            finally:
-                moving.discard(uuid)
+        service = self._service
+        if not service.activities.conflict(uuid, Activity.CLEANUP):
+            with service.activities.claim(uuid, Activity.CLEANUP), catching_bugs(uuid):
+                if (await service.record(uuid)).home == service.me.node:
+                    await self._move_of(uuid).settle()
 
     async def run(self) -> None:
         """Ends the interrupted moves of this host's guests, until it is cancelled."""
@@ -400,7 +397,7 @@ class GuestMoves:
             for kind, uuid in sorted(wanted):
                 self._chores.start(kind, uuid, self._settle, "the move of its disks cannot be ended")
             service.move_findings = self._chores.keep(wanted)
-            for uuid in self._moves.keys() - guests.keys() - service.moving:
+            for uuid in self._moves.keys() - guests.keys() - service.activities.guests(*MOVES):
                 del self._moves[uuid]
             await asyncio.sleep(LOOK_S)
 
@@ -410,5 +407,5 @@ class GuestMoves:
         for each in self._moves.values():
             each.move.is_aborted = True
         for _ in range(10 * CLOSE_S):
-            if self._service.moving:
+            if self._service.activities.guests(*MOVES):
                 await asyncio.sleep(0.1)

@@ -9,7 +9,7 @@ GUEST-9  No edit of a definition, no snapshot and no checkpoint is deleted. It i
 
 import asyncio
 import logging
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Final, final
 
@@ -20,6 +20,7 @@ from corral.guests.adapters.hypervisor import Hypervisor
 from corral.guests.adapters.ledger import Ledger
 from corral.guests.adapters.store import Store
 from corral.guests.pure import rules
+from corral.guests.pure.activities import Activities, Activity
 from corral.guests.pure.intent import without_jobs
 from corral.guests.pure.records import (
     CANNOT_SEND,
@@ -47,39 +48,28 @@ log = logging.getLogger("corral.guests")
 class Recorder:
     """Reads the definitions of this host's guests from libvirt, and removes those of other hosts' guests.
 
-    It skips the guests in `busy`, because a command is changing their definitions. It defines no snapshots in libvirt
-    for the guests in `migrating`. It examines the files of the guests in `suspicious` once more. `findings` has its
-    errors, and the edits that it has kept. `sighting` has the images that it has last seen in use."""
+    It examines the files of the guests in `suspicious` once more. `findings` has its errors, and the edits that it has
+    kept. `sighting` has the images that it has last seen in use."""
 
-    def __init__(self, hypervisor: Hypervisor, store: Store, local: LocalHost, ledger: Ledger) -> None:
+    def __init__(
+        self, hypervisor: Hypervisor, store: Store, local: LocalHost, ledger: Ledger, activities: Activities
+    ) -> None:
         self._hypervisor: Final = hypervisor
         self._store: Final = store
         self._local: Final = local
         self._ledger: Final = ledger
-        self.busy: Final[set[str]] = set()
-        self.migrating: Final[set[str]] = set()
+        self._conflict: Final = activities.conflict
         self.suspicious: Final[set[str]] = set()
         self._examinations: Final[dict[str, tuple[Definition, asyncio.Future[Definition | None]]]] = {}
         self._errors: dict[str, Finding] = {}
         self.findings: tuple[Finding, ...] = ()
         self.sighting = Sighting()
 
-    @contextmanager
-    def skipping(self, uuid: str) -> Iterator[None]:
-        """Adds a guest to `busy` for a time. Raises ClusterError if it is there already."""
-        if uuid in self.busy:
-            raise corral.ClusterError("a snapshot of it is being made or merged; wait for that")
-        self.busy.add(uuid)
-        try:
-            yield
-        finally:
-            self.busy.discard(uuid)
-
     async def definitions(self, me: int, records: Records, seen: Observation, at: float) -> dict[str, Definition]:
         """Returns the definitions that this host should record. New disks are returned even if there is no time to
         examine them, so that no guest restarts from its former disks (GUEST-4). `at` is the present time of day."""
-        guests = (guest for uuid, guest in records.guests.items() if uuid not in self.busy and seen.testimony)
-        own = {guest.uuid: guest for guest in guests if _is_own(guest, me, seen)}
+        guests = (guest for guest in records.guests.values() if seen.testimony and _is_own(guest, me, seen))
+        own = {guest.uuid: guest for guest in guests if not self._conflict(guest.uuid, Activity.RECORDING)}
         self.suspicious.intersection_update(own)
         for uuid in self._examinations.keys() - own.keys():
             self._examinations.pop(uuid)[1].cancel()
@@ -221,7 +211,7 @@ class Recorder:
         self._ledger.keep_edit(guest.uuid, definitions.digest(text), text)
 
     async def _define_snapshots(self, guest: Guest) -> bool:
-        if guest.uuid not in self.migrating:
+        if not self._conflict(guest.uuid, Activity.LISTING):
             with self._reporting(guest, CANNOT_SEND, "its snapshots and checkpoints cannot be defined"):
                 await self._hypervisor.define_snapshots(guest.uuid, guest.definition.snapshots)
                 return True
@@ -236,7 +226,7 @@ class Recorder:
         except (corral.ClusterError, OSError) as error:
             self._errors[guest.uuid] = Finding(kind, f"{what}: {error}", (guest.name,))
 
-    async def remove_copies(self, me: int, records: Records, seen: Observation, starting: Collection[str]) -> None:
+    async def remove_copies(self, me: int, records: Records, seen: Observation) -> None:
         """Undefines the inactive guests that belong to another host, because their definitions here would become
         outdated. It also updates `findings`."""
         with suppress(TimeoutError):
@@ -245,7 +235,7 @@ class Recorder:
                     guest = records.guests.get(uuid)
                     if guest is None or not domain.end or me in (guest.home, guest.starter) or guest.runner_on(me):
                         continue
-                    if await self._store.get(uuid) == guest and uuid not in self.busy and uuid not in starting:
+                    if await self._store.get(uuid) == guest and not self._conflict(uuid, Activity.REMOVAL):
                         with self._reporting(guest, CANNOT_START, "its outdated definition cannot be removed"):
                             await self._remove(guest, domain.name)
         names = {each.name for each in records.guests.values()}

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from corral import ClusterError
 from corral.guests.pure import intent as moves
 from corral.guests.pure import rules
+from corral.guests.pure.activities import Activity
 from corral.guests.pure.records import OVERLAY, End, Guest, MoveOrder, Schedule, Wanted
 from corral.guests.serving.migration import Mover
 from corral.guests.serving.moves import GuestMoves
@@ -178,7 +179,7 @@ class Requests:
             if self._service.is_member(guest.home):
                 moves.require_none(guest)
             lines += [*moves.leftovers(guest), *map(ENDED.format, guest.targets)]
-            with self._service.recorder.skipping(guest.uuid):
+            with self._service.activities.claim(guest.uuid, Activity.UNPROTECT):
                 domains = await self._hypervisor.domains()
                 is_foreign = guest.uuid not in domains or (domains[guest.uuid].end and guest.home != me)
                 if is_foreign:
@@ -327,7 +328,7 @@ class Requests:
             return rules.with_home(replace(guest, definition=replace(guest.definition, obstacle=obstacle)), me)
 
         try:
-            with service.recorder.skipping(uuid):
+            with service.activities.claim(uuid, Activity.EDIT):
                 await service.change(uuid, suspended)
                 yield
         finally:

@@ -17,6 +17,7 @@ from corral.guests.adapters.hypervisor import Hypervisor
 from corral.guests.adapters.ledger import Ledger
 from corral.guests.adapters.store import Moved, Store
 from corral.guests.pure import rules, status
+from corral.guests.pure.activities import Activities, Activity
 from corral.guests.pure.engine import Facts, Plan, Restarter
 from corral.guests.pure.records import (
     NAME,
@@ -63,10 +64,8 @@ async def _wait(event: asyncio.Event, seconds: float) -> None:
 
 @final
 class Service:
-    """Restarts protected guests, together with the services of the other hosts. `starting` has the guests that it is
-    starting now, and `incoming` has the time at which libvirt has announced each migration to this host. After a drain,
-    the host takes no guests until the time `drains_until`. The guests in `pausing` may be frozen or paused for a
-    snapshot, and a task is moving the files of those in `moving`."""
+    """Restarts protected guests, together with the services of the other hosts. `activities` has the work that is
+    under way for each guest. After a drain, the host takes no guests until the time `drains_until`."""
 
     def __init__(
         self, cluster: corral.Cluster, hypervisor: Hypervisor, store: Store, ledger: Ledger, machine: Machine
@@ -76,7 +75,8 @@ class Service:
         self.store: Final = store
         self.machine: Final = machine
         self.local: Final = LocalHost(cluster, hypervisor, ledger, machine)
-        self.recorder: Final = Recorder(hypervisor, store, self.local, ledger)
+        self.activities: Final = Activities()
+        self.recorder: Final = Recorder(hypervisor, store, self.local, ledger, self.activities)
         self.checker: Final = Checker(hypervisor, store, self.local, self.recorder, machine.clock, self._scene)
         self._due: Final = asyncio.Event()
         self.wake: Final = self._due.set
@@ -92,12 +92,8 @@ class Service:
         self._incarnation = 0
         self._off: dict[int, int] = {}
         self._fencing: set[int] = set()
-        self.starting: set[str] = set()
-        self.pausing: set[str] = set()
         self.snapshot_findings: tuple[Finding, ...] = ()
-        self.moving: Final[set[str]] = set()
         self.move_findings: tuple[Finding, ...] = ()
-        self.incoming: Final[dict[str, float]] = {}
         self._error = NOT_READ
         self._store_since: float | None = None  # The present call on the datastore began at this time.
         self._guests: tuple[status.GuestStatus, ...] = ()
@@ -287,7 +283,7 @@ class Service:
         """Runs one step of the engine, and returns whether the next one should follow soon. libvirt is asked after the
         records are read, and a change is stored only if its record is still the same. So no observation overwrites a
         newer one."""
-        read_at, starting, had_left = self.machine.clock(), frozenset(self.starting), self._has_left
+        read_at, starting, had_left = self.machine.clock(), self.activities.guests(Activity.START), self._has_left
         records = self.records = await self.store.read()
         if self._members.active and self._engine.needs_write(records.guests.values()):
             await self.store.write_mark()
@@ -307,7 +303,7 @@ class Service:
         me = replace(self._host(error=""), testimony=seen.testimony)
         facts = Facts(
             now, time_of_day, is_current, me, self.runner(now), self.peers.hosts, records.guests,
-            seen.domains, found, self._off, starting, self.recorder.migrating, self.label,
+            seen.domains, found, self._off, starting, self.activities.guests(Activity.MIGRATION), self.label,
         )  # fmt: skip
         plan = self._engine.step(facts)
         await self._carry_out(plan, facts)
@@ -317,10 +313,10 @@ class Service:
         self._is_settled = had_left and not plan.changes
         if not plan.changes or not self._guests:
             self._guests = self._statuses(records, plan)
-        for uuid in self.incoming.keys() & seen.domains.keys():
+        for uuid in self.activities.guests(Activity.ARRIVAL) & seen.domains.keys():
             if self.hypervisor.is_defined(seen.domains[uuid].name):  # That migration has only defined the guest.
-                del self.incoming[uuid]
-        await self.recorder.remove_copies(me.node, records, seen, self.starting)
+                self.activities.end(uuid, Activity.ARRIVAL)
+        await self.recorder.remove_copies(me.node, records, seen)
         return plan.is_busy or bool(self.local.promise.halted)
 
     async def _note_running(self, records: Records, seen: Observation) -> None:
@@ -372,7 +368,7 @@ class Service:
             if new.reason != old.reason and new.reason:
                 log.warning("the guest %r does not run: %r", new.name, new.reason)
             if new.starter == facts.me.node and new.uuid not in facts.starting:
-                self.starting.add(new.uuid)
+                self.activities.begin(new.uuid, Activity.START)
                 self._tasks.create_task(self._start(new, facts.domains))
         if plan.changes:
             await self.peers.notify()
@@ -412,7 +408,7 @@ class Service:
             with suppress(OSError, corral.ClusterError):
                 await self._record_failure(guest, reason)
         finally:
-            self.starting.discard(guest.uuid)
+            self.activities.end(guest.uuid, Activity.START)
             self._due.set()
 
     async def _record_failure(self, started: Guest, reason: str) -> None:
@@ -461,6 +457,14 @@ class Service:
                 return True
             await asyncio.sleep(0.1)
         return False
+
+    async def wait_turn(self, uuid: str, activity: Activity, seconds: float) -> None:
+        """Waits for the end of the work for which this activity must wait. Raises Busy after `seconds`."""
+        deadline = self.machine.clock() + seconds
+        while reason := self.activities.conflict(uuid, activity, waits=True):
+            if self.machine.clock() >= deadline:
+                raise corral.Busy(reason)
+            await asyncio.sleep(0.1)
 
     async def leave(self, *, is_empty: bool) -> None:
         """Prepares the end of the service, and returns when the keeper may disarm its watchdog. With `is_empty`, the

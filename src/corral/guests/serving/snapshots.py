@@ -5,7 +5,7 @@ SNAP-5  All disks in the snapshot of a guest have one moment. The guest goes on 
 
 import asyncio
 import zlib
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import partial
 from typing import Final, final
@@ -19,6 +19,7 @@ from corral.guests.adapters.pause import Pause
 from corral.guests.adapters.threads import Threads
 from corral.guests.pure import intent as moves
 from corral.guests.pure import rules
+from corral.guests.pure.activities import OCCUPIED, PAUSES, STANDSTILLS, WORKING, Activity
 from corral.guests.pure.records import NO_SNAPSHOT, PAUSED, Guest, Records, Restoring, Schedule, Wanted
 from corral.guests.serving.chores import LOOK_S, Chores, catching_bugs
 from corral.guests.serving.service import Service
@@ -72,33 +73,29 @@ class GuestSnapshots:
         self._due: Final[dict[str, tuple[Schedule, float]]] = {}  # Each guest has the time of its next snapshot.
         self._chores: Final = Chores(service)
         self._scheduled: Final = asyncio.Semaphore(SCHEDULED_MAX)
-        self._working: Final[set[str]] = set()
-        self._pausing: Final[set[str]] = set()  # A task is pausing or continuing these guests.
+        self._activities: Final = service.activities
         self._is_closed = False
 
     @asynccontextmanager
     async def _work(self, uuid: str) -> AsyncIterator[Work]:
-        if uuid in self._working or len(self._working) >= WORKS_MAX:
-            raise Busy("other commands or a schedule work on its snapshots, or wait for a datastore; try again later")
-        work = Work(self._service, uuid)
-        self._working.add(uuid)
-        try:
-            with catching_bugs(uuid):
-                yield work
-        finally:
-            await work.in_thread(work.subject.unlock)()
-            self._working.discard(uuid)
+        if len(self._activities.guests(Activity.SNAPSHOT)) >= WORKS_MAX:
+            raise Busy(WORKING)
+        with self._activities.claim(uuid, Activity.SNAPSHOT):
+            work = Work(self._service, uuid)
+            try:
+                with catching_bugs(uuid):
+                    yield work
+            finally:
+                await work.in_thread(work.subject.unlock)()
 
     @contextmanager
-    def _paused(self, uuid: str) -> Iterator[None]:
-        """Keeps a guest from migrating during the block, and afterwards while it may still be frozen or paused."""
-        self._pausing.add(uuid)
-        self._service.pausing.add(uuid)
-        try:
-            yield
-        finally:
-            self._pausing.discard(uuid)
-            self._service.pausing = self._pausing | pause.unfinished()
+    def _paused(self, uuid: str, activity: Activity) -> Iterator[None]:
+        """Claims a guest during the block, and afterwards while it may still be frozen or paused."""
+        with self._activities.claim(uuid, activity):
+            try:
+                yield
+            finally:
+                self._activities.note_frozen(pause.unfinished())
 
     def _runs_here(self, guest: Guest) -> bool:
         return guest.runs_only_on(self._service.me.node)
@@ -153,14 +150,11 @@ class GuestSnapshots:
     ) -> tuple[Consistency, list[str]]:
         """Takes the files in one pause. Returns the consistency, and a sentence if the guest could not be frozen."""
         service, uuid = self._service, definition.uuid
-        await _wait_while(lambda: uuid in self._pausing, 2 * pause.AGENT_S)  # A thaw waits for a silent agent.
-        if (
-            uuid in service.recorder.migrating | service.recorder.busy | service.moving | self._pausing
-            or self._is_closed
-        ):
-            raise ClusterError("it is migrating, or another command works on it; try again")
+        await service.wait_turn(uuid, Activity.PAUSE, 2 * pause.AGENT_S)  # A thaw waits for a silent agent.
+        if self._is_closed:
+            raise Busy(OCCUPIED)
         guest, in_thread, was_frozen = Pause(service.hypervisor, uuid), Threads(1), False
-        with self._paused(uuid):
+        with self._paused(uuid, Activity.PAUSE):
             try:
                 reason = await in_thread(guest.freeze)()
                 async with asyncio.timeout(PAUSE_S):
@@ -184,8 +178,8 @@ class GuestSnapshots:
 
     async def _release(self, uuid: str) -> None:
         """Resumes and thaws a guest for which that has failed, or whose snapshot has ended with the service."""
-        if uuid not in self._pausing:
-            with self._paused(uuid):
+        if not self._activities.conflict(uuid, Activity.THAW):
+            with self._paused(uuid, Activity.THAW):
                 hypervisor = self._service.hypervisor
                 guest, domain = Pause(hypervisor, uuid), (await hypervisor.domains()).get(uuid)
                 await Threads(1)(guest.forget if domain is None or domain.end else guest.end)()
@@ -309,8 +303,8 @@ class GuestSnapshots:
         service, start = self._service, self._chores.start
         while True:
             guests, now = service.records.guests, service.machine.clock()
-            service.pausing = self._pausing | pause.unfinished()
-            wanted = {(PAUSED, uuid) for uuid in service.pausing}
+            self._activities.note_frozen(pause.unfinished())
+            wanted = {(PAUSED, uuid) for uuid in self._activities.guests(*STANDSTILLS)}
             for kind, uuid in wanted:
                 start(kind, uuid, self._release, STANDS)
             for guest in [each for each in guests.values() if each.schedule or each.restoring]:
@@ -366,11 +360,6 @@ class GuestSnapshots:
     async def close(self) -> None:
         """Returns when no guest is paused for a snapshot any more, or after CLOSE_S. No further pause begins."""
         self._is_closed = True
-        await _wait_while(lambda: bool(self._pausing), CLOSE_S)
-
-
-async def _wait_while(condition: Callable[[], bool], seconds: int) -> None:
-    for _ in range(10 * seconds):
-        if not condition():
-            return
-        await asyncio.sleep(0.1)
+        for _ in range(10 * CLOSE_S):
+            if self._activities.guests(*PAUSES):
+                await asyncio.sleep(0.1)
