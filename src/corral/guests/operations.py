@@ -11,9 +11,10 @@ import msgspec
 
 import corral
 from corral.guests.adapters.hypervisor import JOB_S
+from corral.guests.pure import verbs
 from corral.guests.pure.records import NAME, PRIORITY_MAX, VERSION, MoveOrder, Schedule
 from corral.guests.pure.status import ACTIVE, NO_SERVICE, GuestStatus, Overview, doubt_about, overview
-from corral.guests.serving.requests import Reply, Request
+from corral.guests.pure.verbs import Reply, Request
 from corral.snapshots.replicas.results import Replica
 
 ANSWER_S: Final = 60
@@ -117,12 +118,10 @@ class Operations:
         has_rules, is_active = (apart, allowed) != (None, None), False
         self._refuse(name, _against_rules(seen, allowed or ()) if apart or allowed else {})
         if known is not None and has_rules:
-            await self._ask(
-                (await self._find(name))[1], Request("rules", name, "", priority, apart=apart, hosts=allowed)
-            )
+            await self._ask((await self._find(name))[1], verbs.Rules(name, priority, apart, allowed))
         else:
             node, found = await self._check(name, seen, hosts, rule)
-            await self._ask(node, Request("protect", name, found.xml, priority, apart=apart, hosts=allowed))
+            await self._ask(node, verbs.Protect(name, priority, apart, allowed, found.xml))
             is_active = found.is_active
 
         def is_shown(guest: GuestStatus | None) -> bool:
@@ -160,9 +159,9 @@ class Operations:
                 f"the guest {name} cannot be protected. Fewer than two hosts run the service corral-guests; start it "
                 "on all of them"
             )
-        node, found = self._owner(name, {node: await self._ask(node, Request("find", name)) for node in hosts})
+        node, found = self._owner(name, {node: await self._ask(node, verbs.Find(name)) for node in hosts})
         asked = [each for each in hosts if each in rule or each == node or not rule]
-        self._refuse(name, {each: (await self._ask(each, Request("check", name, found.xml))).lines for each in asked})
+        self._refuse(name, {each: (await self._ask(each, verbs.Check(name, found.xml))).lines for each in asked})
         return node, found
 
     def _owner(self, name: str, replies: dict[int, Reply]) -> tuple[int, Reply]:
@@ -180,13 +179,13 @@ class Operations:
         return found[0]
 
     async def unprotect(self, name: str) -> list[str]:
-        reply = await self._ask((await self._find(name))[1], Request("unprotect", name))
+        reply = await self._ask((await self._find(name))[1], verbs.Unprotect(name))
         await self._until(name, lambda guest: guest is None, PEER_S)
         return [f"the guest {name} is not protected any more", *reply.lines]
 
     async def start(self, name: str, seconds: float, *, force: bool) -> list[str]:
         before, node = await self._find(name)
-        version = max(before.version, (await self._ask(node, Request("start", name, force=force))).version)
+        version = max(before.version, (await self._ask(node, verbs.Start(name, force=force))).version)
 
         def has_result(guest: GuestStatus | None) -> bool:
             if guest is None or guest.state in ("running", "paused"):
@@ -204,7 +203,7 @@ class Operations:
     async def stop(self, name: str, seconds: float, *, force: bool) -> list[str]:
         deadline = time.monotonic() + seconds
         while True:
-            await self._ask((await self._find(name))[1], Request("stop", name, force=force))
+            await self._ask((await self._find(name))[1], verbs.Stop(name, force=force))
             if await self._until(name, lambda guest: guest and guest.state == "stopped", min(seconds, AGAIN_S)):
                 return [f"the guest {name} is stopped, and stays off"]
             if time.monotonic() > deadline:
@@ -222,32 +221,32 @@ class Operations:
     async def migrate(self, name: str, target: int) -> list[str]:
         if (node := await self._host_of(name)) == target:
             return [f"the guest {name} runs on {self._label(node)} already"]
-        reply = await self._ask(node, Request("migrate", name, node=target), JOB_S + ANSWER_S)
+        reply = await self._ask(node, verbs.Migrate(name, node=target), JOB_S + ANSWER_S)
         await self._until(name, lambda guest: guest and guest.node != node, PEER_S)
         return reply.lines
 
     async def snapshot(self, name: str, *, merge: bool) -> list[str]:
         """Creates a snapshot of a guest's disks, and returns the paths of the images that no longer change. With
         `merge`, it merges the snapshot, and returns the paths of the images that are in use again."""
-        request = Request("merge" if merge else "snapshot", name)
+        request = verbs.Merge(name) if merge else verbs.Snapshot(name)
         reply = await self._ask(await self._host_of(name), request, JOB_S + ANSWER_S)
         self._tell(f"the guest {name} writes to these images again:" if merge else "these images no longer change:")
         return reply.lines
 
     async def take_snapshot(self, name: str, snapshot: str, keep: dict[str, int] | None) -> list[str]:
-        request = Request("take", name, snapshot=snapshot, keep=keep)
+        request = verbs.Take(name, snapshot=snapshot, keep=keep)
         return (await self._ask((await self._find(name))[1], request, JOB_S)).lines
 
     async def restore_snapshot(self, name: str, snapshot: str) -> list[str]:
         await self._require_new_services()
-        return (await self._ask((await self._find(name))[1], Request("restore", name, snapshot=snapshot), JOB_S)).lines
+        return (await self._ask((await self._find(name))[1], verbs.Restore(name, snapshot=snapshot), JOB_S)).lines
 
     async def restore_as(self, name: str, snapshot: str, new: str) -> list[str]:
         await self._require_new_services()
         for node, status in (await self._overview()).hosts.items():
-            if status.host.takes_guests and (await self._ask(node, Request("find", new))).xml:
+            if status.host.takes_guests and (await self._ask(node, verbs.Find(new))).xml:
                 raise corral.ClusterError(f"{self._label(node)} has a guest with the name {new}; choose another one")
-        reply = await self._ask((await self._find(name))[1], Request("copy", name, snapshot=snapshot, new=new), JOB_S)
+        reply = await self._ask((await self._find(name))[1], verbs.Copy(name, snapshot=snapshot, new=new), JOB_S)
         await self._until(new, lambda guest: guest and guest.node, ANSWER_S)
         return reply.lines
 
@@ -255,24 +254,24 @@ class Operations:
         """Returns a sentence about the schedule of a guest's snapshots. With `changes`, it first sets that."""
         if schedule is not None:
             await self._require_new_services()
-        request = Request("schedule", name, force=changes, schedule=schedule)
+        request = verbs.Schedule(name, force=changes, schedule=schedule)
         return (await self._ask((await self._find(name))[1], request)).lines
 
     async def note_replica(self, uuid: str, replica: Replica) -> None:
         """Stores the result of a transfer in the record of a protected guest."""
         hosts = (each.host for each in (await self._overview()).hosts.values())
         node = next((it.node for it in hosts if it.has_records and it.version >= VERSION), self.members.me)
-        await self._ask(node, Request("sent", uuid, replica=replica))
+        await self._ask(node, verbs.Sent(uuid, replica=replica))
 
     async def move(self, name: str, order: MoveOrder) -> list[str]:
         """Moves the files of a guest, and tells the progress. The move goes on if the caller ends."""
         await self._require_new_services()
         await self._until(name, lambda guest: guest is None or guest.node, PEER_S)
-        node, request = (await self._find(name))[1], Request("move", name, order=order)
+        node, request = (await self._find(name))[1], verbs.Move(name, order=order)
         try:
             while (reply := await self._ask(node, request)).progress:
                 self._tell(f"{name}: {reply.progress}")
-                request = Request("move", name)
+                request = verbs.Move(name)
         except asyncio.CancelledError:
             self._tell(f"if the move of {name} has begun, it goes on; `corral guest move --abort {name}` ends it")
             raise
@@ -299,7 +298,7 @@ class Operations:
         left, hosts = users(seen), seen.hosts
         node = max(hosts, key=lambda it: (hosts[it].host.takes_guests, order.source in hosts[it].host.datastores))
         lines, deadline = (
-            (await self._ask(node, Request("vacate", order=order), JOB_S)).lines,
+            (await self._ask(node, verbs.Vacate(order=order), JOB_S)).lines,
             time.monotonic() + ANSWER_S,
         )
         while doubt_about(seen := await self._overview(), order.source) or any(
@@ -317,7 +316,7 @@ class Operations:
         return lines
 
     async def abort_move(self, name: str) -> list[str]:
-        return (await self._ask((await self._find(name))[1], Request("abort", name))).lines
+        return (await self._ask((await self._find(name))[1], verbs.Abort(name))).lines
 
     async def _require_new_services(self) -> None:
         """Raises ClusterError if a service would refuse a record with a schedule, a restore or a move."""
@@ -327,18 +326,18 @@ class Operations:
 
     async def drain(self) -> list[str]:
         """Moves one guest from this node, and returns no line if none is left."""
-        return (await self._ask(self.members.me, Request("drain"))).lines
+        return (await self._ask(self.members.me, verbs.Drain())).lines
 
     async def bring_back(self, name: str) -> list[str]:
         """Returns a guest to this node after its maintenance. For a stopped guest, only the definition moves."""
         guest, host = await self._find(name)
         if guest.node not in (0, self.members.me):
-            await self._ask(host, Request("migrate", name, node=self.members.me), JOB_S + ANSWER_S)
+            await self._ask(host, verbs.Migrate(name, node=self.members.me), JOB_S + ANSWER_S)
         if not await self._until(name, lambda guest: guest and guest.node == self.members.me, ANSWER_S):
             raise corral.TimedOut(f"{name}: it has not arrived; see `corral guest list`")
         return [f"the guest {name} is back"]
 
     async def let_stay(self, name: str) -> list[str]:
         """Forgets the host that a guest has left for a maintenance."""
-        await self._ask((await self._find(name))[1], Request("stay", name))
+        await self._ask((await self._find(name))[1], verbs.Stay(name))
         return [f"the guest {name} stays where it is"]

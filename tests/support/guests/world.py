@@ -12,11 +12,12 @@ import msgspec
 import corral
 from corral.base.time import SECOND
 from corral.guests.keeper import Keeper, Tools
+from corral.guests.pure import verbs
 from corral.guests.pure.records import EVACUATION_S, ISOLATION_S, Guest, Wanted
 from corral.guests.pure.status import overview
 from corral.guests.serving.admission import Admission
 from corral.guests.serving.local import Machine
-from corral.guests.serving.requests import Reply, Request, Requests
+from corral.guests.serving.requests import Requests
 from corral.guests.serving.service import Service
 from corral.snapshots import definition
 from tests.simulator.clock import Clock
@@ -223,8 +224,8 @@ class Host:
         """Raises ClusterError as the command does."""
         if self.service is None or not self.service.joined.is_set():
             raise corral.ClusterError("the service does not run")
-        data = msgspec.json.encode(Request(verb, name, **fields))
-        reply = msgspec.json.decode(await self.service_process.call(self.requests.answer, data), type=Reply)
+        data = msgspec.json.encode(getattr(verbs, verb.title())(name, **fields))
+        reply = msgspec.json.decode(await self.service_process.call(self.requests.answer, data), type=verbs.Reply)
         if reply.error:
             raise corral.ClusterError(reply.error)
         return reply

@@ -1,18 +1,19 @@
-"""The requests of `corral guest`, and their execution in the service of one host."""
+"""Carries out the requests of `corral guest` in the service of one host."""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import partial
-from typing import Final, Literal, final
+from typing import Final, assert_never, final
 
 import msgspec
 from msgspec.structs import replace
 
 from corral import ClusterError
 from corral.guests.pure import intent as moves
-from corral.guests.pure import rules
+from corral.guests.pure import rules, verbs
 from corral.guests.pure.activities import Activity
-from corral.guests.pure.records import OVERLAY, End, Guest, MoveOrder, Schedule, Wanted
+from corral.guests.pure.records import OVERLAY, End, Guest, Wanted
+from corral.guests.pure.verbs import Reply
 from corral.guests.serving.migration import Mover
 from corral.guests.serving.moves import GuestMoves
 from corral.guests.serving.service import Service
@@ -20,74 +21,15 @@ from corral.guests.serving.snapshots import GuestSnapshots
 from corral.snapshots import definition as definitions
 from corral.snapshots import retention
 from corral.snapshots.definition import Copy, Definition
-from corral.snapshots.replicas.results import Replica, sendable
+from corral.snapshots.replicas.results import sendable
 
 ENDING_S: Final = 15  # A start waits so long for the end of a guest that was told to stop.
-
 ENDED: Final = "no snapshot is sent to {} any more"
 
-
-class Request(msgspec.Struct, frozen=True):
-    """A request about the guest `name`. `check` and `protect` get its definition in `xml`. `node` is the destination of
-    a migration, or 0 if the service chooses one. `protect` and `rules` change `priority`, and also `apart` and `hosts`
-    unless they are None.
-
-    `take` and `restore` get the name of a `snapshot`, and `take` may get a rule in `keep`. With `force`, `schedule`
-    sets the `schedule`. `move` begins to carry out its `order`, and without one it only reports on the last move.
-    `vacate` moves the records away from the source of its `order`. `copy` makes the guest `new` from a `snapshot`.
-    `sent` records the `replica` that a command has made."""
-
-    verb: Literal[
-        "find",
-        "check",
-        "protect",
-        "unprotect",
-        "start",
-        "stop",
-        "migrate",
-        "drain",
-        "stay",
-        "rules",
-        "snapshot",
-        "merge",
-        "take",
-        "restore",
-        "copy",
-        "schedule",
-        "sent",
-        "move",
-        "abort",
-        "vacate",
-    ]
-    name: str = ""
-    xml: str = ""
-    priority: int = 0
-    node: int = 0
-    force: bool = False
-    apart: str | None = None
-    hosts: tuple[int, ...] | None = None
-    snapshot: str = ""
-    new: str = ""
-    keep: dict[str, int] | None = None
-    schedule: Schedule | None = None
-    order: MoveOrder | None = None
-    replica: Replica | None = None
+_decoder: Final = msgspec.json.Decoder(verbs.AnyRequest)
 
 
-class Reply(msgspec.Struct, frozen=True):
-    """The answer to a Request: `lines` for the operator, or an `error`. Only `find` sets `xml` and `is_active`. `start`
-    sets `version` to that of the record which it has found. `move` sets `progress` until it has ended, and then
-    `version`."""
-
-    lines: list[str] = []
-    error: str = ""
-    xml: str = ""
-    is_active: bool = False
-    version: int = 0
-    progress: str = ""
-
-
-def _configured(request: Request, guest: Guest) -> Guest:
+def _configured(request: verbs.Rules, guest: Guest) -> Guest:
     apart = guest.apart if request.apart is None else request.apart
     hosts = guest.hosts if request.hosts is None else request.hosts
     return replace(guest, priority=request.priority, apart=apart, hosts=hosts)
@@ -95,8 +37,6 @@ def _configured(request: Request, guest: Guest) -> Guest:
 
 @final
 class Requests:
-    """Carries out each verb of a Request in the method of that name."""
-
     def __init__(self, service: Service) -> None:
         self._service: Final = service
         self._hypervisor: Final = service.hypervisor
@@ -107,8 +47,8 @@ class Requests:
 
     async def answer(self, data: bytes) -> bytes:
         try:
-            request = msgspec.json.decode(data, type=Request)
-            reply = await getattr(self, f"_{request.verb}")(request)
+            result = await self._carry_out(_decoder.decode(data))
+            reply = result if isinstance(result, Reply) else Reply(result)
         except msgspec.DecodeError:
             reply = Reply(error="the service does not know this request; restart it after an upgrade")
         except ClusterError as error:
@@ -116,6 +56,53 @@ class Requests:
         except OSError as error:
             reply = Reply(error=sendable(f"a datastore fails on {self._service.label(self._service.me.node)}: {error}"))
         return msgspec.json.encode(reply)
+
+    async def _carry_out(self, request: verbs.AnyRequest) -> Reply | list[str]:
+        change, guest = self._service.change, partial(self._guest, request.name)
+        match request:
+            case verbs.Find():
+                return await self._find(request.name)
+            case verbs.Check():
+                return await self._check(request)
+            case verbs.Protect():
+                await self._protect(request)
+            case verbs.Rules():  # This also works while the host of the guest is down.
+                await change((await guest()).uuid, partial(_configured, request))
+            case verbs.Unprotect():
+                return await self._unprotect(request)
+            case verbs.Start():
+                return await self._start(request)
+            case verbs.Stop():
+                await self._stop(request)
+            case verbs.Migrate():
+                return await self._migrate(request)
+            case verbs.Drain():
+                return [*filter(None, [await self.mover.drain()])]
+            case verbs.Stay():
+                await change((await guest()).uuid, lambda it: replace(it, returns_to=0))
+            case verbs.Snapshot():
+                return await self._snapshot(request)
+            case verbs.Merge():
+                return await self._merge(request)
+            case verbs.Take():
+                return await self.snapshots.create(await guest(), request.snapshot, request.keep)
+            case verbs.Restore():
+                return await self.snapshots.restore(await guest(), request.snapshot)
+            case verbs.Copy():
+                return await self.snapshots.restore_as(await guest(), request.snapshot, request.new)
+            case verbs.Schedule():
+                return await self._schedule(request)
+            case verbs.Sent():
+                await change((await guest()).uuid, partial(rules.sent, result=request.replica))
+            case verbs.Move():
+                return await self._move(request)
+            case verbs.Abort():
+                return await self.moves.abort((await guest()).uuid)
+            case verbs.Vacate():
+                return await self.moves.vacate(request.order)
+            case _:
+                assert_never(request)
+        return []
 
     async def _guest(self, name: str) -> Guest:
         found = [guest for guest in (await self._store.read()).guests.values() if name in (guest.name, guest.uuid)]
@@ -126,23 +113,19 @@ class Requests:
             raise ClusterError(f"protected guests on {hosts} have this name; change one with `virsh domrename`")
         return found[0]
 
-    async def _definition(self, name: str) -> tuple[Definition | None, bool]:
-        """Returns the definition of a guest in this libvirt, and whether it is active."""
+    async def _find(self, name: str) -> Reply:
         names = {uuid: name for uuid, domain in (await self._hypervisor.domains()).items() if domain.name == name}
         for live, stored, *_ in (await self._hypervisor.copies(names)).values():
-            return definitions.for_restart(live, stored) if live and stored else live or stored, live is not None
-        return None, False
+            found = definitions.for_restart(live, stored) if live and stored else live or stored
+            return Reply(xml=found.xml if found else "", is_active=live is not None)
+        return Reply()
 
     async def _examine(self, definition: Definition) -> Definition:
         return await self._store.examine(
             definition, self._service.local.places(), self._service.records.disks_beside(definition.uuid)
         )
 
-    async def _find(self, request: Request) -> Reply:
-        found, is_active = await self._definition(request.name)
-        return Reply(xml=found.xml if found else "", is_active=is_active)
-
-    async def _check(self, request: Request) -> Reply:
+    async def _check(self, request: verbs.Check) -> Reply:
         """Returns the reasons why this host could not run the guest."""
         if problem := self._service.me.problem:
             return Reply([problem])
@@ -154,21 +137,15 @@ class Requests:
             lines.append("another protected guest has the same name")
         return Reply([line for line in lines if line])
 
-    async def _protect(self, request: Request) -> Reply:
+    async def _protect(self, request: verbs.Protect) -> None:
         """Creates the record of a guest, or changes its settings. If the guest is active, the next step of the service
         records that it runs here."""
         found = await self._examine(definitions.parse(request.xml))
         if not await self._store.replace(found.uuid, None, _configured(request, Guest(found, self._service.me.node))):
             await self._service.change(found.uuid, partial(_configured, request))
         await self._service.peers.notify()
-        return Reply()
 
-    async def _rules(self, request: Request) -> Reply:
-        """Changes the settings of a protected guest. That also works while its host is down."""
-        await self._service.change((await self._guest(request.name)).uuid, partial(_configured, request))
-        return Reply()
-
-    async def _unprotect(self, request: Request) -> Reply:
+    async def _unprotect(self, request: verbs.Unprotect) -> Reply:
         """Removes the record of a guest. The record may have the only valid definition, so the guest is first defined
         on this host if necessary."""
         lines, me = list[str](), self._service.me.node
@@ -194,7 +171,7 @@ class Requests:
         await self._service.peers.notify()
         return Reply(lines)
 
-    async def _start(self, request: Request) -> Reply:
+    async def _start(self, request: verbs.Start) -> Reply:
         await self._wait_for_end(await self._guest(request.name))
         guest = await self._guest(request.name)
         known = confirmed = guest.definition
@@ -240,40 +217,22 @@ class Requests:
         home = {**service.peers.hosts, service.me.node: service.me}.get(guest.home)
         return home is None or not home.has_records
 
-    async def _stop(self, request: Request) -> Reply:
+    async def _stop(self, request: verbs.Stop) -> None:
         """Stops a guest. The record is written first, so that the guest stays off even if its host fails now
         (GUEST-3)."""
         guest = await self._service.change((await self._guest(request.name)).uuid, rules.stopped)
         domain = (await self._hypervisor.domains()).get(guest.uuid) if guest.runners else None
         if domain and not domain.end:
             await self._hypervisor.stop(guest.uuid, force=request.force)
-        return Reply()
 
-    async def _migrate(self, request: Request) -> Reply:
+    async def _migrate(self, request: verbs.Migrate) -> Reply:
         """Migrates a running guest. For a stopped one, only the definition moves."""
         guest = await self._guest(request.name)
         if request.node and not guest.runners:
             return Reply([await self.mover.hand_over(guest, request.node)])
         return Reply([await self.mover.migrate(guest, request.node)])
 
-    async def _drain(self, _request: Request) -> Reply:
-        return Reply([*filter(None, [await self.mover.drain()])])
-
-    async def _stay(self, request: Request) -> Reply:
-        """Lets a guest stay where it is after the maintenance of its former host."""
-        await self._service.change((await self._guest(request.name)).uuid, lambda guest: replace(guest, returns_to=0))
-        return Reply()
-
-    async def _take(self, request: Request) -> Reply:
-        return Reply(await self.snapshots.create(await self._guest(request.name), request.snapshot, request.keep))
-
-    async def _restore(self, request: Request) -> Reply:
-        return Reply(await self.snapshots.restore(await self._guest(request.name), request.snapshot))
-
-    async def _copy(self, request: Request) -> Reply:
-        return Reply(await self.snapshots.restore_as(await self._guest(request.name), request.snapshot, request.new))
-
-    async def _schedule(self, request: Request) -> Reply:
+    async def _schedule(self, request: verbs.Schedule) -> Reply:
         guest = await self._guest(request.name)
         before = guest.targets
         if request.force:
@@ -288,24 +247,13 @@ class Requests:
             first += f"; for a day after its restore, none is deleted until {rules.SPARED_MAX} have expired"
         return Reply([first, *(f"each snapshot is sent to {each}{limit}" for each in guest.schedule.send), *ended])
 
-    async def _sent(self, request: Request) -> Reply:
-        if result := request.replica:
-            await self._service.change((await self._guest(request.name)).uuid, lambda it: rules.sent(it, result))
-        return Reply()
-
-    async def _move(self, request: Request) -> Reply:
+    async def _move(self, request: verbs.Move) -> Reply:
         uuid = (await self._guest(request.name)).uuid
         if request.order is not None:
             self.moves.begin(uuid, request.order)
         if isinstance(result := await self.moves.follow(uuid), str):
             return Reply(progress=result)
         return Reply(result, version=(await self._service.record(uuid)).version)
-
-    async def _vacate(self, request: Request) -> Reply:
-        return Reply(await self.moves.vacate(request.order) if request.order else [])
-
-    async def _abort(self, request: Request) -> Reply:
-        return Reply(await self.moves.abort((await self._guest(request.name)).uuid))
 
     async def _disks(self, name: str) -> tuple[str, dict[str, str]]:
         """Returns the UUID of a running guest, and the images that it writes to."""
@@ -335,7 +283,7 @@ class Requests:
             await service.peers.notify()
         await service.settled(uuid, lambda guest: guest.definition.obstacle != obstacle)
 
-    async def _snapshot(self, request: Request) -> Reply:
+    async def _snapshot(self, request: verbs.Snapshot) -> Reply:
         uuid, disks = await self._disks(request.name)
         if any(path.endswith(OVERLAY) for path in disks.values()):
             raise ClusterError("it has a snapshot already; merge that one first, with --merge")
@@ -343,7 +291,7 @@ class Requests:
             await self._hypervisor.snapshot(uuid, {target: path + OVERLAY for target, path in disks.items()})
         return Reply(list(disks.values()))
 
-    async def _merge(self, request: Request) -> Reply:
+    async def _merge(self, request: verbs.Merge) -> Reply:
         uuid, disks = await self._disks(request.name)
         if not (overlays := {target: path for target, path in disks.items() if path.endswith(OVERLAY)}):
             raise ClusterError("it has no snapshot of `corral guest snapshot`")
