@@ -9,7 +9,7 @@ that has lost the cluster. The package uses these terms:
     runner     an entry in a record for a host on which QEMU may be running the guest
     home       the host on which a guest runs or ran last; only its libvirt has the guest's definition
     starter    the host that is about to start a guest
-    obstacle   a sentence in a record that explains why the guest must not be restarted now
+    obstacle   a sentence in a record that explains why the guest must not be restarted now; it has a kind
     copy       the definitions and snapshots of a guest in the libvirt of one host
     testimony  the report of a host about which guests run there, and how the others have ended
     sighting   the list of the images that were in use on one host at some time

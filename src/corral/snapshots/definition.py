@@ -1,8 +1,10 @@
 """The definition of a guest, with the disks, files and devices of its XML. This is pure code."""
 
 import hashlib
+import re
 import zlib
 from collections.abc import Callable, Iterator, Mapping
+from enum import StrEnum
 from functools import lru_cache
 from posixpath import dirname
 from typing import Final, NamedTuple
@@ -15,7 +17,6 @@ from corral import ClusterError
 
 TPM_STATE: Final = "/var/lib/libvirt/swtpm"
 TPM: Final = "TPM state"
-BLOCK_JOB: Final = "a block job is about to replace its disk {} with {}"
 RECORDED_MAX: Final = 32
 REMEMBERED: Final = 2048  # The repeated checks need not parse so many texts of XML again.
 PACKED_MAX: Final = 512 << 10  # The snapshots of a guest must leave room in its record.
@@ -31,6 +32,31 @@ PASSED_THROUGH: Final = (
     "tpm/backend[@type='passthrough']/..",
     "memory[@model='nvdimm']",
 )
+
+
+class Obstacle(StrEnum):
+    """The kind of a reason why a guest must not be restarted, with the form of its text. A record has only that text,
+    because released services would drop a further field. So a text by which any release decides must not change."""
+
+    DISPUTED = "its record and its stored definition name different disks: the record has {}, and libvirt has {}"
+    UNEXAMINED = "its new disks are not examined yet"
+    UNRECORDED = "its host has reported a change of its disks, and could not record it"
+    SUPERSEDED = "its new disks are not recorded yet"
+    SUSPENDED = "a snapshot of it is being made or merged on {}"
+    BLOCK_JOB = "a block job is about to replace its disk {} with {}"
+    NEWER_OVERLAY = "the overlay {} may have newer data than its disk; remove it if it is not in use"
+    CHANGED_BACKING = "its backing file {} has changed, as after a commit that was not recorded"
+    NO_FILE = "its disk {} has the type {}, and is not a file on a datastore"
+    DEVICE = "it has a passed-through device of its host (<{}>)"
+    TRANSIENT_TPM = "its TPM lacks persistent_state='yes', so libvirt could delete the state of that TPM"
+    UNSHARED = "its {} is not on a datastore: {}"
+    UNREADABLE = "its {} cannot be read: {}: {}"
+    OTHER = "{}"  # Another version has written this text.
+
+
+@lru_cache(REMEMBERED)
+def _kind_of(text: str) -> Obstacle:
+    return next(it for it in Obstacle if re.fullmatch(".*".join(map(re.escape, it.split("{}"))), text, re.DOTALL))
 
 
 class Definition(msgspec.Struct, frozen=True):
@@ -69,6 +95,10 @@ class Definition(msgspec.Struct, frozen=True):
     was_running: bool = False
     mirrors: tuple[str, ...] = ()
     running_backup: tuple[str, ...] = ()
+
+    @property
+    def obstacle_kind(self) -> Obstacle | None:
+        return _kind_of(self.obstacle) if self.obstacle else None
 
 
 class Copy(NamedTuple):
@@ -158,20 +188,20 @@ def _obstacles(root: Element) -> Iterator[str]:
     for disk in root.iterfind("devices/disk"):
         target = _attribute(disk, "target", "dev")
         if disk.find("mirror") is not None:
-            yield BLOCK_JOB.format(target, _mirror(disk) or "another image")
+            yield Obstacle.BLOCK_JOB.format(target, _mirror(disk) or "another image")
         if disk.get("type") != "file" and disk.find("source") is not None:
-            yield f"its disk {target} has the type {disk.get('type')}, and is not a file on a datastore"
+            yield Obstacle.NO_FILE.format(target, disk.get("type"))
     for path in PASSED_THROUGH:
         for device in root.iterfind(f"devices/{path}"):
-            yield f"it has a passed-through device of its host (<{device.tag}>)"
+            yield Obstacle.DEVICE.format(device.tag)
     for backend in root.iterfind("devices/tpm/backend[@type='emulator']"):
         if backend.get("persistent_state") != "yes":
-            yield "its TPM lacks persistent_state='yes', so libvirt could delete the state of that TPM"
+            yield Obstacle.TRANSIENT_TPM.value
 
 
 def obstacle_beside(xml: str, jobs: Mapping[str, str]) -> str:
     """Returns the first obstacle to a restart, apart from the block jobs that copy these disks to these images."""
-    harmless = {BLOCK_JOB.format(*job) for job in jobs.items()}
+    harmless = {Obstacle.BLOCK_JOB.format(*job) for job in jobs.items()}
     return next((each for each in _obstacles(_root(xml)) if each not in harmless), "")
 
 

@@ -16,7 +16,7 @@ from corral.guests.adapters import images, ledger, store, tpm
 from corral.guests.adapters.store import Store
 from corral.guests.pure.records import Guest, Sighting
 from corral.snapshots import definition
-from corral.snapshots.definition import Copy
+from corral.snapshots.definition import Copy, Obstacle
 from tests.unit.guests.domains import UUID, xml_with
 
 
@@ -128,6 +128,7 @@ def test_a_guest_that_could_not_run_elsewhere_has_an_obstacle(tmp_path, devices,
     xml = xml_with(disk(qcow2(tmp_path / "web")) + devices, os_part)
     found = images.examine(definition.parse(xml), {str(tmp_path): "data"}, ())
     assert words in found.obstacle
+    assert found.obstacle_kind is not Obstacle.OTHER
     assert (bool(words), found.datastores) == (bool(found.obstacle), ("data",))
 
 
@@ -416,3 +417,21 @@ def test_an_upgrade_of_swtpm_is_noticed(tmp_path, monkeypatch):
         program.chmod(0o755)
         os.utime(program, (0, modified))
         assert bool(tpm.obstacle(guest, 9_000_000, 7_002_000)) == bool(feature)
+
+
+def test_the_text_of_an_obstacle_shows_its_kind():
+    def kind_of(text):
+        return definition.Definition("", "", "", 0, {}, obstacle=text).obstacle_kind
+
+    for part in ("vda", "/data/a (b), {c}\n.qcow2", ""):
+        assert [kind_of(each.format(*[part] * 3) or "later") for each in Obstacle] == [*Obstacle]
+    released = {
+        "": None,
+        "its new disks are not examined yet": Obstacle.UNEXAMINED,
+        "its host has reported a change of its disks, and could not record it": Obstacle.UNRECORDED,
+        "its record and its stored definition name different disks: the record has /a, /b, and libvirt has /c": (
+            Obstacle.DISPUTED
+        ),
+        "a block job is about to replace its disk vda with /a": Obstacle.BLOCK_JOB,
+    }
+    assert {text: kind_of(text) for text in released} == released

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from corral.guests.hook import is_below
 from corral.guests.pure.records import Guest, Sighting
 from corral.snapshots import definition as definitions
-from corral.snapshots.definition import Definition
+from corral.snapshots.definition import Definition, Obstacle
 from corral.snapshots.qcow2 import backing_file, has_raw_backing
 from corral.snapshots.subject import OF_CORRAL
 
@@ -26,7 +26,6 @@ SEARCH_MAX: Final = 2000  # The search for an overlay looks at so many names on 
 SNAPSHOT_S: Final = 600  # An overlay is created at most this long before the last write to the disk below it.
 LAG_S: Final = 60  # The time of an overlay with data is at most this much older than that of the disk below it.
 SWITCH_S: Final = 10  # The time of a file, and libvirt's report of a snapshot, may each be some seconds behind.
-NEWER: Final = "the overlay {} may have newer data than its disk; remove it if it is not in use"
 
 
 def _chain(path: str) -> Iterator[str]:
@@ -75,13 +74,13 @@ def examine(definition: Definition, places: Mapping[str, str], in_use: Collectio
             below = list(_chain(path)) if is_qcow2 else []
             backing |= {each: _durable_time(each) for each in below}
         except OSError as error:
-            obstacles.append(f"its {role} cannot be read: {error.filename}: {error.strerror}")
+            obstacles.append(Obstacle.UNREADABLE.format(role, error.filename, error.strerror))
             below = []
         for each in (path, *below):
             if datastore := _datastore_of(os.path.realpath(each), places):
                 datastores |= {datastore, _datastore_of(each, places) or datastore}  # A link may lie on another one.
             else:
-                obstacles.append(f"its {role} is not on a datastore: {each}")
+                obstacles.append(Obstacle.UNSHARED.format(role, each))
     backups = tuple(filter(os.path.exists, definition.backups))
     definition = replace(definition, datastores=tuple(sorted(datastores)), backing=backing, backups=backups)
     return replace(definition, obstacle=next(filter(None, obstacles), "") or doubt(definition, in_use))
@@ -95,7 +94,7 @@ def misplaced(definition: Definition, places: Mapping[str, str]) -> str:
         directory, name = os.path.split(path)
         is_shared = _datastore_of(os.path.join(os.path.realpath(directory), name), places)
         if not is_shared and not _datastore_of(os.path.realpath(path), places):
-            return f"its {role} is not on a datastore: {path}"
+            return Obstacle.UNSHARED.format(role, path)
     return ""
 
 
@@ -161,9 +160,9 @@ def doubt(definition: Definition, in_use: Collection[str]) -> str:
     about the first sign of either, or ""."""
     for path, changed in definition.backing.items():
         if not os.path.exists(path) or os.stat(path).st_mtime_ns != changed:
-            return f"its backing file {path} has changed, as after a commit that was not recorded"
+            return Obstacle.CHANGED_BACKING.format(path)
     for path in overlays(definition, in_use):
-        return NEWER.format(path)
+        return Obstacle.NEWER_OVERLAY.format(path)
     return ""
 
 
@@ -201,7 +200,7 @@ def late_overlay(guest: Guest, seen: Sighting, mountpoint: str, in_use: Collecti
             changed = os.path.getmtime(path)
             disks = [disk for disk, at in written.items() if changed >= max(at - LAG_S, last_in_use(disk, guest, seen))]
             if disks and (below := backing_file(path)) and any(os.path.samefile(below, each) for each in disks):
-                return NEWER.format(path)
+                return Obstacle.NEWER_OVERLAY.format(path)
     return ""
 
 

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from corral import ClusterError
 from corral.guests.pure.records import OVERLAY, Guest, MovedFile, Moving, Stage, Wanted
 from corral.snapshots import definition as definitions
-from corral.snapshots.definition import Copy, Definition
+from corral.snapshots.definition import Copy, Definition, Obstacle
 
 MOVING: Final = "its disks are being moved; wait for that, or end it with `corral guest move --abort`"
 CHANGED: Final = "it was started, stopped or changed during the move; try again"
@@ -48,7 +48,7 @@ def harmless_digests(guest: Guest, reported: frozenset[str]) -> set[str]:
     is_paused = guest.moving is not None and guest.moving.stage is Stage.SWITCHING
     if not (is_paused or reported.issuperset(map(definitions.digest, guest.definition.disks.values()))):
         return set()
-    texts = (text for disk, path in jobs_of(guest).items() for text in (path, definitions.BLOCK_JOB.format(disk, path)))
+    texts = (text for disk, path in jobs_of(guest).items() for text in (path, Obstacle.BLOCK_JOB.format(disk, path)))
     return set(map(definitions.digest, texts))
 
 

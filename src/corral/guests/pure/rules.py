@@ -17,14 +17,13 @@ from msgspec.structs import replace
 from corral import ClusterError
 from corral.guests.pure import intent as moves
 from corral.guests.pure.records import TARGETS_MAX, VERSION, End, Guest, Host, Restoring, Runner, Schedule, Wanted
-from corral.snapshots.definition import Definition, digest, image_digests, in_place_of, replaces_disk
+from corral.snapshots.definition import Definition, Obstacle, digest, image_digests, in_place_of, replaces_disk
 from corral.snapshots.replicas.results import TEXT_MAX, Replica
 
 Label = Callable[[int], str]  # It returns the name of a node.
 
 SPARED_S: Final = 86400  # A schedule deletes nothing for so long after a restore.
 SPARED_MAX: Final = 25  # That ends early when so many snapshots have expired.
-UNRECORDED: Final = "its host has reported a change of its disks, and could not record it"
 RESTORING: Final = "a snapshot of it is being restored"
 REASONS: Final = {
     End.MIGRATED: "it has left {} in a migration that no other host has completed",
@@ -83,7 +82,7 @@ def admitted(guest: Guest, runner: Runner, start: Start, given: Definition, labe
 
 def _superseded(recorded: Definition) -> Definition:
     """Returns a definition with an obstacle to a restart, because libvirt has a newer definition with other disks."""
-    return replace(recorded, obstacle="its new disks are not recorded yet", stored_disks=None, was_running=False)
+    return replace(recorded, obstacle=Obstacle.SUPERSEDED.value, stored_disks=None, was_running=False)
 
 
 def after_stop(recorded: Definition) -> Definition:
@@ -148,7 +147,7 @@ def with_reported_images(guest: Guest, runner: Runner, host: Host) -> Guest:
     recorded = image_digests(replace(known, mirrors=())).union(map(digest, stored.values()))
     reported = testimony.images.get(guest.uuid, frozenset())
     is_known = recorded | moves.harmless_digests(guest, reported) >= reported
-    return guest if is_known else replace(guest, definition=replace(known, obstacle=UNRECORDED))
+    return guest if is_known else replace(guest, definition=replace(known, obstacle=Obstacle.UNRECORDED.value))
 
 
 def ended(guest: Guest, runner: Runner, end: End, label: Label) -> Guest:

@@ -35,11 +35,9 @@ from corral.guests.pure.records import (
 )
 from corral.guests.serving.local import LocalHost, Observation
 from corral.snapshots import definition as definitions
-from corral.snapshots.definition import Copy, Definition
+from corral.snapshots.definition import Copy, Definition, Obstacle
 
 LIMIT_S: Final = 3  # The work that takes longer is continued in the next step.
-UNEXAMINED: Final = "its new disks are not examined yet"
-DISPUTED: Final = "its record and its stored definition name different disks"
 
 log = logging.getLogger("corral.guests")
 
@@ -86,7 +84,7 @@ class Recorder:
         (GUEST-4). This does not wait for libvirt, because the same step records the end and so allows a restart. After
         a stop on purpose, libvirt's persistent definition is valid instead, if there is one."""
         old, own, domain = guest.definition, guest.runner_on(me), seen.domains.get(guest.uuid)
-        has_just_run = (own and own.is_up) or old.obstacle == rules.UNRECORDED
+        has_just_run = (own and own.is_up) or old.obstacle_kind is Obstacle.UNRECORDED
         if not has_just_run or (domain and not (domain.end and old.was_running)):
             return None
         last = self._hypervisor.last_run(guest.name)
@@ -172,7 +170,7 @@ class Recorder:
         if is_same and not (new.obstacle or old.obstacle or is_due):
             new = replace(new, datastores=old.datastores, backing=old.backing)
             return None if new == old and _is_recorded_as_seen(guest, me, copy) else new
-        can_wait = (is_same and old.obstacle != UNEXAMINED) or _needs_proof(old, new)
+        can_wait = (is_same and old.obstacle_kind is not Obstacle.UNEXAMINED) or _needs_proof(old, new)
         if can_wait and not copy.live and not self._has_datastores(guest):
             return None
         if (examined := await self._examined(guest, replace(new, datastores=old.datastores), records)) is None:
@@ -308,27 +306,26 @@ def _unexamined(guest: Guest, me: int, new: Definition) -> Definition | None:
     old = rules.with_home(guest, me).definition
     if _needs_proof(old, new):
         recorded, stored = (", ".join(each.disks.values()) for each in (old, new))
-        obstacle = f"{DISPUTED}: the record has {recorded}, and libvirt has {stored}"
-        return replace(old, obstacle=obstacle, stored_disks=new.disks)
+        return replace(old, obstacle=Obstacle.DISPUTED.format(recorded, stored), stored_disks=new.disks)
     if (new.disks, new.stored_disks) == (old.disks, old.stored_disks) and new.obstacle in ("", old.obstacle):
         return None
     backing = old.backing if new.disks == old.disks else {}
     new = replace(new, datastores=old.datastores, backing=backing, lacks_snapshots=old.lacks_snapshots)
-    return replace(new, obstacle=new.obstacle or UNEXAMINED)
+    return replace(new, obstacle=new.obstacle or Obstacle.UNEXAMINED.value)
 
 
 def _needs_proof(old: Definition, new: Definition) -> bool:
     """Returns whether the image files must prove that `new` is newer than `old` (GUEST-4). That is necessary if a
     failed guest is defined with other disks than it was last seen to use. A snapshot or a block job causes that, but so
     does an operator who defines an old XML again."""
-    was_in_use = old.was_running or old.obstacle.startswith(DISPUTED)  # A service of 0.3.0 keeps only the obstacle.
+    was_in_use = old.was_running or old.obstacle_kind is Obstacle.DISPUTED  # 0.3.0 keeps only the obstacle.
     return was_in_use and not new.was_running and definitions.replaces_disk(new, old)
 
 
 def _is_outdated(known: Definition, copy: Copy) -> bool:
     """Returns whether libvirt's persistent definition of a failed guest is known to lack a disk that was in use."""
     is_known = copy.stored is not None and copy.stored.disks == known.stored_disks
-    return is_known and not copy.live and not known.obstacle.startswith(DISPUTED)
+    return is_known and not copy.live and known.obstacle_kind is not Obstacle.DISPUTED
 
 
 def _is_own(guest: Guest, me: int, seen: Observation) -> bool:

@@ -20,7 +20,7 @@ from corral.guests.serving.service import Service
 from corral.guests.serving.snapshots import GuestSnapshots
 from corral.snapshots import definition as definitions
 from corral.snapshots import retention
-from corral.snapshots.definition import Copy, Definition
+from corral.snapshots.definition import Copy, Definition, Obstacle
 from corral.snapshots.replicas.results import sendable
 
 ENDING_S: Final = 15  # A start waits so long for the end of a guest that was told to stop.
@@ -267,7 +267,7 @@ class Requests:
     async def _suspended(self, uuid: str) -> AsyncIterator[None]:
         """Keeps other hosts from restarting a guest until the service has recorded its new disks (GUEST-4)."""
         service, me = self._service, self._service.me.node
-        obstacle = f"a snapshot of it is being made or merged on {service.label(me)}"
+        obstacle = Obstacle.SUSPENDED.format(service.label(me))
 
         def suspended(guest: Guest) -> Guest:
             moves.require_none(guest)
