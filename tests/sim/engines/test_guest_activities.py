@@ -1,6 +1,7 @@
 """Each activity of the service is tried on a guest while each other one is under way."""
 
 import asyncio
+from contextlib import suppress
 from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
@@ -87,7 +88,7 @@ OUTCOMES = {
     arrival: {},
     migration: {"migration": "it is migrating already", "pause": FROZEN, "thaw": FROZEN, "frozen": FROZEN},
     overlay: {"edit": EDITED},
-    unprotect: {"edit": EDITED},
+    unprotect: {"edit": EDITED, "migration": "it is migrating; try again when it has arrived"},
     snapshot: {"snapshot": WORKING}
     | dict.fromkeys(("pause", "thaw"), f"it waits: {OCCUPIED}")
     | dict.fromkeys(("migration", "edit", "move", "cleanup"), OCCUPIED),
@@ -132,3 +133,22 @@ def test_an_activity_runs_waits_or_is_refused(attempt):
 
 def test_each_activity_has_a_row():
     assert CONFLICTS.keys() == set(Activity)
+
+
+def test_a_guest_that_is_unprotected_during_its_migration_keeps_its_snapshots():
+    async def story(world):
+        source, destination = world.hosts.values()
+        await world.add_guest("g", 1)
+        await faults.virsh(source, "change", "g", "snapshot")
+        migration = asyncio.create_task(source.request("migrate", "g"))
+        while not world.records["g"].runner_on(2):  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+        await asyncio.sleep(0.2)
+        with suppress(ClusterError):
+            await source.request("unprotect", "g")
+        await migration
+        await asyncio.sleep(10)
+        assert destination.libvirt.domains["g"].snapshots, "GUEST-9"
+        assert "g" not in source.libvirt.domains
+
+    World(0, 2, "power", None).play(story)

@@ -55,7 +55,11 @@ CONFLICTS: Final[dict[Activity, tuple[Conflict, ...]]] = {
         Conflict(STANDSTILLS, "it may still be frozen or paused for a snapshot; see `corral health`", waits=True),
     ),
     Activity.EDIT: (Conflict(EDITS, EDITED),),
-    Activity.UNPROTECT: (Conflict(EDITS, EDITED),),
+    Activity.UNPROTECT: (
+        Conflict(EDITS, EDITED),
+        # Only the record takes the snapshots of a migrating guest to its destination (GUEST-9).
+        Conflict((Activity.MIGRATION,), "it is migrating; try again when it has arrived"),
+    ),
     Activity.SNAPSHOT: (Conflict((Activity.SNAPSHOT,), WORKING),),
     Activity.PAUSE: (Conflict(PAUSES, OCCUPIED, waits=True), Conflict((Activity.MIGRATION, *EDITS, *MOVES), OCCUPIED)),
     Activity.FROZEN: (),
