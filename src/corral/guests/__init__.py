@@ -28,40 +28,15 @@ The program `hook` imports nothing of corral, so any layer may use it. Installed
 keepers name the module `main`, so these two must not move.
 """
 
+# isort: off
 from corral.guests.pure.records import (
-    CANNOT_RECEIVE,
-    CANNOT_SEND,
-    CANNOT_START,
-    EVACUATION_S,
-    EVERY_MAX,
-    EVERY_MIN,
-    ISOLATION_S,
-    KEPT_EDIT,
-    NAME,
-    NO_SNAPSHOT,
-    PRIORITY_MAX,
-    TAKEN,
-    TARGETS_MAX,
-    UNCHECKED,
-    UNFINISHED_MOVE,
-    UNREACHED,
-    VERSION,
-    WATCHDOG,
-    Host,
-    MoveOrder,
-    Schedule,
-    needs_watchdog,
-)
+    CANNOT_RECEIVE, CANNOT_SEND, CANNOT_START, EVACUATION_S, EVERY_MAX, EVERY_MIN, ISOLATION_S, KEPT_EDIT, NAME,
+    NO_SNAPSHOT, PRIORITY_MAX, TAKEN, TARGETS_MAX, UNCHECKED, UNFINISHED_MOVE, UNREACHED, VERSION, WATCHDOG, Host,
+    MoveOrder, Schedule, needs_watchdog,
+)  # fmt: skip
 from corral.guests.pure.status import (
-    ACTIVE,
-    NO_SERVICE,
-    GuestStatus,
-    Overview,
-    doubt_about,
-    is_recent,
-    overview,
-    without_place,
-)
+    ACTIVE, NO_SERVICE, GuestStatus, Overview, doubt_about, is_recent, overview, without_place,
+)  # fmt: skip
 
 __all__ = [
     "ACTIVE", "CANNOT_RECEIVE", "CANNOT_SEND", "CANNOT_START", "EVACUATION_S", "EVERY_MAX", "EVERY_MIN", "ISOLATION_S",
