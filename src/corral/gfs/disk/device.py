@@ -11,7 +11,7 @@ from functools import partial
 from typing import Final, TypeVar, final
 
 from corral.base.latency import Latencies
-from corral.base.time import Instant, Nanoseconds
+from corral.base.time import MICROSECOND, Instant, Nanoseconds
 from corral.base.world import Buffer, Disk, World, Write, always
 from corral.gfs.disk.buffers import BUFFER_BLOCKS, BufferPool, read_into
 from corral.gfs.disk.format import BLOCK, BlockDamaged, belongs, fsid_of, verified
@@ -19,6 +19,7 @@ from corral.gfs.disk.format import BLOCK, BlockDamaged, belongs, fsid_of, verifi
 GATHER_MAX: Final = 2 << 20  # bytes in one gathered write
 PARALLEL: Final = 4  # transfers in flight for one caller
 POOLED_RUN: Final = 32  # A run of file data with so many blocks is read into buffers of the pool.
+RISE: Final = 8  # One slow transfer raises `Device.round_trip_ns` by at most one part in so many, and a microsecond.
 
 T = TypeVar("T")
 Guard = Callable[[], Awaitable[None] | None]
@@ -58,6 +59,8 @@ class Device:
         self.write_bytes = 0
         self.discard_bytes = 0
         self.latencies: Final = Latencies()
+        # One block needs this time. It falls at once and rises slowly, because a queue or a busy event loop only adds.
+        self.round_trip_ns: Nanoseconds = 0
         self.flushes = 0  # the number of flushes begun
         self.flushed = 0  # the newest flush that has succeeded: everything written before it began is durable
         self._blocks = 0  # the newest known size, because asking for it is a system call
@@ -83,9 +86,12 @@ class Device:
         self._under_way.append(now)
         return now
 
-    def _end(self, since: Instant) -> None:
+    def _end(self, since: Instant, *, is_one_block: bool = False) -> None:
         self._under_way.remove(since)
-        self.latencies.add(self.world.now() - since)
+        duration, before = self.world.now() - since, self.round_trip_ns
+        self.latencies.add(duration)
+        if is_one_block:
+            self.round_trip_ns = min(duration, before + before // RISE + MICROSECOND) if before else duration
 
     async def read(self, number: int, count: int = 1, into: list[memoryview] | None = None) -> bytearray:
         """Returns these blocks. With `into`, they go into those buffers instead, and the result is empty."""
@@ -100,7 +106,7 @@ class Device:
                 content = bytearray()
                 await read_into(self.disk, number * BLOCK, into)
         finally:
-            self._end(since)
+            self._end(since, is_one_block=count == 1)
         self.read_bytes += count * BLOCK
         return content
 
@@ -199,13 +205,14 @@ class Device:
         self.writes += 1
         self.flushes += flush
         begun, covered = self.flushes, self._written
+        size = sum(len(buffer) for buffer in buffers)
         since = self._begin()
         try:
             await self.disk.write(number * BLOCK, buffers, flush=flush)
         finally:
-            self._end(since)
+            self._end(since, is_one_block=size == BLOCK and not flush)
             self._written += 1  # also a failed write may have reached the device in part
-        self.write_bytes += sum(len(buffer) for buffer in buffers)
+        self.write_bytes += size
         if flush:
             self._durable(begun, covered + 1 if self._written == covered + 1 else covered)
 

@@ -2,18 +2,24 @@
 
 A job in a thread wakes that thread and then the event loop, which takes longer than a fast disk needs for a block. So
 file data, journal and images of a commit are collected here and carried out in one job. Only if there is much to
-write, several threads write at the same time.
+write, or if the disk is slow, several threads write at the same time.
+
+Invariant:
+  GFS-180  Writes that run at the same time begin after all that was added before them has ended, and end before
+           anything that is added after them begins. So no write passes a flush.
 """
 
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final, final
 
+from corral.base.time import MICROSECOND
 from corral.base.world import Buffer, Write
 from corral.gfs.disk.device import Device, Run, gather
 from corral.gfs.disk.format import BLOCK
 
 FEW: Final = 8  # the most places that one thread writes one after the other
 LITTLE: Final = 512 << 10  # the most bytes that one thread writes to these places
+SLOW: Final = 250 * MICROSECOND  # If a block takes longer, a further job costs less than a further round trip.
 
 
 @final
@@ -35,10 +41,11 @@ class OrderedWrites:
             self._writes.append(Write(0, (), flush=True))
 
     async def add_runs(self, runs: Iterable[tuple[int, Buffer]]) -> None:
-        """Adds runs like those of `Device.write_runs`. If they are many or large, they are on the device when this
+        """Adds runs like those of `Device.write_runs`. If several threads write them, they are on the device when this
         returns."""
         gathered = gather(runs)
-        if len(gathered) > FEW or (len(gathered) > 1 and _size(gathered) > LITTLE):
+        is_slow = self._device.round_trip_ns > SLOW
+        if len(gathered) > FEW or (len(gathered) > 1 and (is_slow or _size(gathered) > LITTLE)):
             await self.carry_out()
             await self._device.write_gathered(gathered)
         else:
