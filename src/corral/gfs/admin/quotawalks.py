@@ -5,7 +5,7 @@ records the walk until it is complete, so the next command repeats one that was 
 
 A new file is counted from the start, and a rename or a link counts the file that it moves. But a rename can move a
 whole tree to a place that the walk has passed. The tally of the renaming mount notes that, and the walk makes another
-pass. The last pass holds the rename glock.
+pass. The last pass holds the rename glock in EX.
 
   GFS-66  When a walk is complete, every inode with a name in its tree is counted.
 """

@@ -589,8 +589,9 @@ class GlockTable:
             flags = NOQUEUE | (NOQUEUEBAST if head.flags & TRY_CALLBACK else 0)
         elif glock.handle:
             # A node that only reads a value again queues behind nodes that want to change it, because it has just given
-            # up the lock for them.
-            flags = QUECVT if glock.value is not None else 0
+            # up the lock for them. So does the rename of a file, or that of a directory could wait for ever (GFS-182).
+            shares_renames = head.state == SH and glock.kind == NONDISK and glock.number == NONDISK_RENAME
+            flags = QUECVT if glock.value is not None or shares_renames else 0
         elif glock.kind == INODE:
             flags = 0  # glocks.py cancels this request after FIRST_WAIT_NS.
         glock.target = head.state

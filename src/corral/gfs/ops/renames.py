@@ -4,6 +4,13 @@ Every operation locks a directory before its entries. Of two entries of one dire
 file, and otherwise the one with the lower number first. The order for the two parents of a rename follows from this: it
 is the order of their paths, written as lists of inode numbers. An operation that already holds one of the parents then
 waits only for locks that come later in this order, never for a lock that the rename holds.
+
+The paths stay valid while the rename glock is held in any mode. So renames of files share it, and agree on the order.
+Earlier versions take it in EX for every rename between directories.
+
+Invariants:
+  GFS-181  A directory gets another parent only under the rename glock in EX.
+  GFS-182  Renames of files share the rename glock, and keep no node from getting it in EX.
 """
 
 from contextlib import suppress
@@ -73,17 +80,23 @@ class Renames:
         if flags & RENAME_WHITEOUT:
             move.whiteout = NewFile(await self.names.creation.new_formal(), S_IFCHR, caller, 0, b"")
         if source is target:
-            await self._rename_locked(move, [source], set(), set())
-            return
-        glock = volume.locks.table.get(NONDISK, NONDISK_RENAME)
-        await volume.locks.hold(glock, EX)
+            await self._rename_locked(move, [source], set(), set(), files_only=False)
+        elif not await self._rename_between(move, SH):
+            await self._rename_between(move, EX)
+
+    async def _rename_between(self, move: Move, state: int) -> bool:
+        """Renames with the rename glock in `state`. Returns False, with nothing changed or held, if that needs EX."""
+        locks, source, target = self.volume.locks, move.source, move.target
+        glock = locks.table.get(NONDISK, NONDISK_RENAME)
+        await locks.hold(glock, state)
         try:
             # While the rename glock is held, no directory gets another parent, so these paths stay valid.
             source_path, target_path = await self.path(source), await self.path(target)
             order = [source, target] if source_path < target_path else [target, source]
-            await self._rename_locked(move, order, set(source_path[:-1]), set(target_path[:-1]))
+            above_source, above_target = set(source_path[:-1]), set(target_path[:-1])
+            return await self._rename_locked(move, order, above_source, above_target, files_only=state == SH)
         finally:
-            volume.locks.drop(glock, EX)
+            locks.drop(glock, state)
 
     async def path(self, inode: Inode) -> list[int]:
         """Returns the numbers of all directories from the root down to `inode`."""
@@ -109,15 +122,17 @@ class Renames:
         return out[::-1]
 
     async def _rename_locked(
-        self, move: Move, order: list[Inode], above_source: set[int], above_target: set[int]
-    ) -> None:
+        self, move: Move, order: list[Inode], above_source: set[int], above_target: set[int], *, files_only: bool
+    ) -> bool:
         """Holds the parents and the files, and renames. `order`: the parents in the order in which they must be locked
-        (one if they are the same)."""
+        (one if they are the same). With `files_only`, it only returns False if either name is a directory."""
         held: list[Inode] = []
         victim: Inode | None = None
         try:
             await self._hold_parents(order, held)
             moved, replaced = await self._find(move)
+            if files_only and (_is_directory(moved) or (replaced is not None and _is_directory(replaced))):
+                return False
             _refuse_impossible(move, moved, replaced, above_source, above_target)
             children: dict[int, Inode] = {}
             found = {child.number: child for child in (moved, replaced) if child}
@@ -154,6 +169,7 @@ class Renames:
         for inode in doubted:
             with suppress(OSError):  # the rename has succeeded
                 await self.volume.kernel.void_replies(inode)
+        return True
 
     async def _hold_parents(self, order: list[Inode], held: list[Inode]) -> None:
         """Adds each directory to `held` as soon as it is held, because a later one may fail."""
@@ -279,6 +295,7 @@ class Renames:
         if child.view.last_name is not None:
             self.volume.inodes.name(child, (self.volume.kernel.ino_of(target.number), name))
         if child.is_directory and source is not target:
+            assert self.volume.locks.table.get(NONDISK, NONDISK_RENAME).holders < 0, "GFS-181"
             child.parent, child.parent_formal = target.number, target.formal
             count_subdirectory(source, -1)
             count_subdirectory(target, 1)
@@ -289,8 +306,12 @@ class Renames:
             self.volume.report_move(child)
 
 
+def _is_directory(found: Found) -> bool:
+    return found.type == S_IFDIR >> 12
+
+
 def _directories_first(found: Found) -> tuple[bool, int]:
-    return found.type != S_IFDIR >> 12, found.number
+    return not _is_directory(found), found.number
 
 
 def _refuse_impossible(
