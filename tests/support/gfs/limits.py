@@ -12,7 +12,7 @@ from typing import Any
 from corral.gfs.cache import data, dirtylimit, inodetable
 from corral.gfs.disk import device, extent
 from corral.gfs.disk import format as fmt
-from corral.gfs.journal import journal, ordered
+from corral.gfs.journal import journal, ordered, slices
 from corral.gfs.ops import prefetch
 from corral.gfs.space import allocation
 
@@ -32,6 +32,7 @@ CHOICES: tuple[tuple[Any, str, tuple[int, ...]], ...] = (
     (dirtylimit, "LOAD_MAX", (4, 30, 12288)),
     (data, "POOLED_MIN", (fmt.BLOCK, 3 * fmt.BLOCK, data.POOLED_MIN)),
     (device, "POOLED_RUN", (1, device.POOLED_RUN)),
+    (slices, "PLACES", (1, 2, slices.PLACES)),
 )
 
 

@@ -32,6 +32,7 @@ from corral.gfs.ops.direct import Direct
 from corral.gfs.ops.thin import Thin
 from corral.gfs.space.allocation import HeldGroups
 from tests.support.gfs import discards as discard_checks
+from tests.support.plants.source import rewrite
 
 Plant = Callable[[pytest.MonkeyPatch], None]
 
@@ -128,6 +129,7 @@ def tail_too_early(patch: pytest.MonkeyPatch) -> None:
             self.pending.pop(number).unpin()
 
     patch.setattr(Journal, "_put_in_place", lazy)
+    rewrite(patch, Journal, "_write_slice", "await writes.add_runs(", "list(")
 
 
 def half_an_operation(patch: pytest.MonkeyPatch) -> None:

@@ -7,9 +7,10 @@ flushes the file data, then writes header, descriptors, revokes and images in on
 times of their files, so the second flush is enough.
 
 One task serves all jobs (commits, checkpoints, hand-overs), one after the other, and callers with jobs of the same
-kind share one round. Because it is a task of its own, a cancelled fsync does not interrupt a commit.
+kind share one round. Because it is a task of its own, a cancelled fsync does not interrupt a commit. Between two
+rounds it makes room in the ring (slices.py).
 
-    running --commit--> durable, images pending --checkpoint / hand-over--> in place --tail moves--> forgotten
+    running --commit--> durable, images pending --slice / checkpoint / hand-over--> in place --tail moves--> forgotten
 
 Invariants:
   GFS-4  an image is written in place only after its commit is durable. sector.py and undo.py have the exceptions.
@@ -30,7 +31,7 @@ from corral.base.world import Buffer, World
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.device import Device
 from corral.gfs.disk.meta import Meta
-from corral.gfs.journal import logblocks
+from corral.gfs.journal import logblocks, slices
 from corral.gfs.journal.known import KnownBlocks
 from corral.gfs.journal.ordered import OrderedWrites
 from corral.gfs.journal.ring import Ring
@@ -186,8 +187,8 @@ class Journal:
         self.used = 0  # ring blocks at or after the durable tail
         self._passed = 0  # the part of `used` that the newest header frees; that header may not be durable yet
         self.logged: dict[int, tuple[int, Glock]] = {}  # block -> (newest sequence with its image, its glock)
-        self.pending: dict[int, PendingImage] = {}
-        self.counts = {"commits": 0, "commit_blocks": 0, "checkpoints": 0, "handovers": 0, "revokes": 0}
+        self.pending: dict[int, PendingImage] = {}  # The oldest image is first.
+        self.counts = {"commits": 0, "commit_blocks": 0, "checkpoints": 0, "slices": 0, "handovers": 0, "revokes": 0}
         self.known = KnownBlocks()
         self.broken: OSError | None = None
         self.in_flight: dict[int, bytes] = {}  # images of the commit being written
@@ -298,7 +299,8 @@ class Journal:
 
     async def sign(self) -> None:
         """Writes a header, which shows other machines that the journal has an owner (tools/inuse.py). Committed images
-        are put in their places first, so that a survivor of this node would have nothing to replay."""
+        are put in their places first, so that a survivor of this node would have nothing to replay. That gives way
+        to other jobs."""
         await self._request(SIGN, None)
 
     async def handover(self, glock: Glock) -> None:
@@ -363,14 +365,20 @@ class Journal:
             try:
                 if self.broken is None:
                     await self._serve_batch(jobs)
+                    if self.used > self.ring.blocks // 2:
+                        self._wake(jobs)
+                        await self._write_slice()
             except OSError as error:
                 self.broken = error
                 self._failed(f"journal of slot {self.slot}: {error.strerror or error}")
                 self._data.taken_ended(error)
-            for job in jobs:
-                if not job.future.done():
-                    job.future.set_result(self.broken)
+            self._wake(jobs)
         self._serving = False
+
+    def _wake(self, jobs: list[Job]) -> None:
+        for job in jobs:
+            if not job.future.done():
+                job.future.set_result(self.broken)
 
     async def _serve_batch(self, jobs: list[Job]) -> None:
         writes = OrderedWrites(self.device)
@@ -385,7 +393,7 @@ class Journal:
             await self._hand_over(writes, glocks)
         if shared:
             await self._share(writes, shared)
-        if any(job.kind == CHECKPOINT for job in jobs) or self.used > self.ring.blocks // 2:
+        if any(job.kind == CHECKPOINT for job in jobs):
             await self._checkpoint(writes)
         await writes.carry_out()
         assert all(not glock.logged for glock in glocks if glock.dirty == 0), "GFS-8"
@@ -394,9 +402,12 @@ class Journal:
 
     async def _sign(self) -> None:
         if self.pending:
-            writes = OrderedWrites(self.device)
-            await self._checkpoint(writes)
-            await writes.carry_out()
+            await self._write_slice()
+            if self.pending:  # The slice has given way to a job, and has written no header.
+                writes = OrderedWrites(self.device)
+                await self._make_room(writes, 1)
+                self._add_log(writes, [], [], 0)
+                await writes.carry_out()
             return
         log = self._log([], [], 0)
         try:
@@ -565,7 +576,7 @@ class Journal:
         for meta, image in images:
             if meta.number in self.logged:
                 self.logged[meta.number] = (commit.sequence, meta.glock)
-            older = self.pending.get(meta.number)
+            older = self.pending.pop(meta.number, None)
             if older is not None:
                 older.unpin()
             self.pending[meta.number] = PendingImage(image, commit)
@@ -601,12 +612,33 @@ class Journal:
         if self.commits:
             self._add_log(writes, [], [], 0, flush=flush)  # GFS-7: the space can be used again when this is durable
 
+    async def _write_slice(self) -> None:
+        """Puts the oldest images in their places until a job waits. If it has written all, it moves the tail too."""
+        self.counts["slices"] += 1
+        writes, least = OrderedWrites(self.device), max(1, self.used - self.ring.blocks * 3 // 4)
+        written: list[tuple[int, PendingImage]] = []
+        for numbers in slices.steps(self.pending):
+            await writes.carry_out()
+            if self._jobs and len(written) >= least:
+                break
+            entries = [(number, self.pending[number]) for number in numbers]
+            await writes.add_runs((number, entry.image) for number, entry in entries)
+            written += entries
+        self._flush_in_place(writes, written)
+        if len(written) == len(self.pending):
+            self._add_log(writes, [], [], 0)
+        await writes.carry_out()
+
     async def _put_in_place(self, writes: OrderedWrites, numbers: Iterable[int]) -> None:
         entries = [(number, self.pending[number]) for number in numbers]
         entries = [(number, entry) for number, entry in entries if entry.pinned]
+        await writes.add_runs((number, entry.image) for number, entry in entries)
+        self._flush_in_place(writes, entries)
+
+    def _flush_in_place(self, writes: OrderedWrites, entries: list[tuple[int, PendingImage]]) -> None:
+        """Follows the writes of these images. A header that is added afterwards may move the tail past them."""
         if not entries:
             return
-        await writes.add_runs((number, entry.image) for number, entry in entries)
         writes.flush()
         for _, entry in entries:
             entry.unpin()
