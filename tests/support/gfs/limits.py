@@ -33,6 +33,7 @@ CHOICES: tuple[tuple[Any, str, tuple[int, ...]], ...] = (
     (data, "POOLED_MIN", (fmt.BLOCK, 3 * fmt.BLOCK, data.POOLED_MIN)),
     (device, "POOLED_RUN", (1, device.POOLED_RUN)),
     (slices, "PLACES", (1, 2, slices.PLACES)),
+    (slices, "QUICK", (slices.QUICK, 0)),
 )
 
 

@@ -50,7 +50,7 @@ IN_FLIGHT: Final = 1 << 63  # in `logged`: the commit has no sequence number yet
 SPARE: Final = 2  # ring blocks kept for the empty commit that moves the tail
 RELEASES_MAX: Final = 2048  # freed runs in a transaction; its commit makes them available without a pause (GFS-53)
 RUNNING_MAX: Final = 2048  # objects in one transaction, whatever the journal's size
-HANDOVER_ALL: Final = 1024  # with at most so many pending images, a hand-over writes all of them to their places
+HANDOVER_ALL: Final = 1024  # with at most so many pending images, a hand-over or its slice writes all of them
 
 
 class DirtyData(Protocol):
@@ -198,6 +198,7 @@ class Journal:
         self._failed = failed
         self._jobs: list[Job] = []
         self._serving = False
+        self._is_slice_due = False  # A hand-over has left images to a slice.
 
     # --- called by operations, without waiting -----------------------------------------------------------------------
 
@@ -365,7 +366,7 @@ class Journal:
             try:
                 if self.broken is None:
                     await self._serve_batch(jobs)
-                    if self.used > self.ring.blocks // 2:
+                    if self.used > self.ring.blocks // 2 or self._is_slice_due:
                         self._wake(jobs)
                         await self._write_slice()
             except OSError as error:
@@ -447,6 +448,8 @@ class Journal:
         """Returns None if the blocks of a transaction must wait for its commit before they are written in place."""
         metas = transaction.metas
         if transaction.times_only or transaction.is_read_without_lock or len(self.pending) + len(metas) > HANDOVER_ALL:
+            return None
+        if not slices.is_quick(self.pending, self.device.round_trip_ns):
             return None
         changed = [meta.number for meta in metas if not meta.freed] + transaction.to_zero
         numbers = [number for number in changed if number not in transaction.taken and number not in self.pending]
@@ -615,6 +618,7 @@ class Journal:
     async def _write_slice(self) -> None:
         """Puts the oldest images in their places until a job waits. If it has written all, it moves the tail too."""
         self.counts["slices"] += 1
+        self._is_slice_due = False
         writes, least = OrderedWrites(self.device), max(1, self.used - self.ring.blocks * 3 // 4)
         written: list[tuple[int, PendingImage]] = []
         for numbers in slices.steps(self.pending):
@@ -655,11 +659,18 @@ class Journal:
         entries = [(number, self.pending.get(number)) for number in sorted(numbers)]
         return [number for number, entry in entries if entry is not None and entry.pinned and not entry.is_visible]
 
+    def _may_write_all(self) -> bool:
+        """Returns whether a hand-over writes all pending images. If only the disk is too slow, a slice will follow."""
+        if len(self.pending) > HANDOVER_ALL:
+            return False
+        self._is_slice_due = not slices.is_quick(self.pending, self.device.round_trip_ns)
+        return not self._is_slice_due
+
     async def _share(self, writes: OrderedWrites, glocks: list[Glock]) -> None:
         """Writes images to their places without a flush, so the tail stays. A checkpoint writes them again."""
         self.counts["handovers"] += len(glocks)
         numbers = self._invisible(set().union(*(glock.logged for glock in glocks)))
-        if numbers and len(self.pending) <= HANDOVER_ALL:
+        if numbers and self._may_write_all():
             numbers = self._invisible(self.pending)  # The next hand-overs then have nothing to wait for.
         entries = [self.pending[number] for number in numbers]
         await writes.add_runs((number, entry.image) for number, entry in zip(numbers, entries, strict=True))
@@ -670,7 +681,7 @@ class Journal:
         self.counts["handovers"] += len(glocks)
         if not any(glock.logged for glock in glocks):
             return
-        if len(self.pending) <= HANDOVER_ALL:
+        if self._may_write_all():
             # A node that requests one file usually requests others next. So the same flush puts everything that is
             # committed in its place and behind the tail, and the next hand-overs have nothing to wait for. The header
             # with the new tail needs no flush: a survivor that replays this journal reads it from the device's cache.

@@ -4,6 +4,9 @@ When half of the ring is used, the journal's task follows each batch of jobs wit
 step by step, until a job waits or none is left, and flushes once. The next header moves the tail past them. If the
 commits outrun the slices, a slice writes at least as many images as blocks are used beyond three quarters of the ring.
 
+A hand-over writes all pending images, so that the next ones have nothing to wait for. If that would take long on this
+disk, it writes only those of its glocks, and a slice follows it.
+
 No commit or hand-over runs during a slice. So each image is still the newest committed one when it is written, and its
 block has not been given to another file or node.
 
@@ -11,13 +14,24 @@ Invariants:
   GFS-183  A slice writes only blocks that are still this journal's, and the tail passes an image of it only when that
            is durable in its place.
   GFS-184  While at most three quarters of the ring are used, a job waits for at most one step of a slice.
+  GFS-185  A hand-over writes the images of other glocks only if that is quick on this disk, or if the ring is full.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from typing import Final
+
+from corral.base.time import MILLISECOND, Nanoseconds
+from corral.gfs.disk.device import PARALLEL
 
 PLACES: Final = 16  # A step has so many writes. Blocks that follow each other need only one.
 STEP_MAX: Final = 512  # A step has at most so many blocks.
+QUICK: Final = 32 * MILLISECOND  # A hand-over may spend this time on the images of other glocks.
+
+
+def is_quick(numbers: Collection[int], round_trip_ns: Nanoseconds) -> bool:
+    """Returns whether these blocks need only one step, or little time."""
+    most = max(PLACES, PARALLEL * QUICK // max(1, round_trip_ns))
+    return len(numbers) <= most or sum(number - 1 not in numbers for number in numbers) <= most
 
 
 def steps(numbers: Iterable[int]) -> Iterator[list[int]]:

@@ -5,6 +5,7 @@ from random import Random
 
 import pytest
 
+from corral.base.time import MICROSECOND, MILLISECOND
 from corral.gfs.disk.device import Device
 from corral.gfs.journal import journal as journal_module
 from corral.gfs.journal import ordered, slices
@@ -140,6 +141,7 @@ def test_power_fails_at_each_write(monkeypatch, seed):
     monkeypatch.setattr(slices, "PLACES", 2 + seed % 3)
     monkeypatch.setattr(journal_module, "HANDOVER_ALL", 1024 * (seed % 2))
     monkeypatch.setattr(ordered, "FEW", 8 * (seed // 2 % 2))
+    monkeypatch.setattr(slices, "QUICK", slices.QUICK * (seed % 4 != 3))
     history = History()
     history.run(history.play(Random(seed), 3))
     history.lose_power_everywhere()
@@ -201,6 +203,20 @@ def test_the_header_of_an_idle_journal_gives_way_to_a_commit(monkeypatch):
     history.lose_power_everywhere()
 
 
+@pytest.mark.parametrize("job", ["handover", "share"])
+@pytest.mark.parametrize(("round_trip_ns", "writes"), [(100 * MICROSECOND, 20), (10 * MILLISECOND, 1)])
+def test_on_a_slow_disk_a_hand_over_leaves_other_images_to_a_slice(job, round_trip_ns, writes):
+    history = History()
+    history.run(history.change(NUMBERS[:20]))
+    history.device.round_trip_ns = round_trip_ns
+    history.run(getattr(history.journal, job)(history.cells[NUMBERS[7]].glock))
+    assert writes_in_place(history, 0) == writes, "GFS-185"
+    assert history.on_disk(NUMBERS[7]) == 1
+    history.world.settle()
+    assert [history.on_disk(number) for number in NUMBERS[:20]] == [1] * 20
+    history.lose_power_everywhere()
+
+
 def test_a_write_error_in_a_slice_breaks_the_journal_and_loses_nothing():
     history = History()
     history.disk.fail_writes = lambda offset: offset == NUMBERS[20] * BLOCK
@@ -216,6 +232,8 @@ def test_neighbours_count_as_one_place(monkeypatch):
     monkeypatch.setattr(slices, "PLACES", 2)
     monkeypatch.setattr(slices, "STEP_MAX", 5)
     assert list(slices.steps([3, 1, 2, 9, 20, 21, 22, 23, 24, 25])) == [[1, 2, 3, 9], [20, 21, 22, 23, 24], [25]]
+    assert slices.is_quick({*range(100), 200}, slices.QUICK * 10)
+    assert not slices.is_quick({1, 3, 5}, slices.QUICK * 10)
 
 
 # --- planted bugs -----------------------------------------------------------------------------------------------------
@@ -245,3 +263,12 @@ def test_plant_a_freed_image_stays_pending(patch):
 @caught_by("GFS-184", test_a_commit_waits_for_one_step_and_the_ring_never_fills)
 def test_plant_a_slice_never_gives_way(patch):
     rewrite(patch, Journal, "_write_slice", "if self._jobs and", "if False and")
+
+
+def a_slow_disk():
+    test_on_a_slow_disk_a_hand_over_leaves_other_images_to_a_slice("handover", 10 * MILLISECOND, 1)
+
+
+@caught_by("GFS-185", a_slow_disk)
+def test_plant_every_disk_is_quick(patch):
+    patch.setattr(slices, "is_quick", lambda *_: True)
