@@ -115,7 +115,8 @@ class StripeReader(Striper):
         file = await self.begin(place, 0)
         found = await self.calls.pread(file, RECORD, place % RECORDS * RECORD)
         await self.lock(file, place, 2)
-        if found != record(place) and not stripes.is_removed(place):
+        # These mounts have no guardian, which would drop the cached pages of a killed one.
+        if found != record(place) and not stripes.is_removed(place) and self.kernel.process.alive:
             raise Violation(f"GFS-26 {self.name} reads {len(found)} bytes of record {place}, {found.count(0)} zeros")
 
 
