@@ -399,6 +399,7 @@ class Journal:
         await writes.carry_out()
         assert all(not glock.logged for glock in glocks if glock.dirty == 0), "GFS-8"
         if any(job.kind == SIGN for job in jobs):
+            self._wake([job for job in jobs if job.kind != SIGN])  # GFS-184
             await self._sign()
 
     async def _sign(self) -> None:
@@ -611,6 +612,7 @@ class Journal:
 
     async def _checkpoint(self, writes: OrderedWrites, *, flush: bool = True) -> None:
         self.counts["checkpoints"] += 1
+        self._is_slice_due = False  # Its header would be written beside that of `close`.
         await self._put_in_place(writes, sorted(self.pending))
         if self.commits:
             self._add_log(writes, [], [], 0, flush=flush)  # GFS-7: the space can be used again when this is durable
@@ -663,7 +665,8 @@ class Journal:
         """Returns whether a hand-over writes all pending images. If only the disk is too slow, a slice will follow."""
         if len(self.pending) > HANDOVER_ALL:
             return False
-        self._is_slice_due = not slices.is_quick(self.pending, self.device.round_trip_ns)
+        unwritten = {number for number, entry in self.pending.items() if entry.pinned}
+        self._is_slice_due = not slices.is_quick(unwritten, self.device.round_trip_ns)
         return not self._is_slice_due
 
     async def _share(self, writes: OrderedWrites, glocks: list[Glock]) -> None:

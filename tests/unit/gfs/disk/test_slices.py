@@ -203,6 +203,50 @@ def test_the_header_of_an_idle_journal_gives_way_to_a_commit(monkeypatch):
     history.lose_power_everywhere()
 
 
+def test_a_commit_does_not_wait_for_the_slice_of_a_header_in_its_batch(monkeypatch):
+    monkeypatch.setattr(slices, "PLACES", 4)
+    history = History()
+    history.run(history.change(NUMBERS[:20]))
+    history.world.spawn(history.journal.sign(), "sign")
+    history.run(history.change(NUMBERS[:1]))
+    assert writes_in_place(history, 0) <= 4, "GFS-184"
+
+
+def test_no_slice_runs_beside_the_last_header():
+    """The hand-over shares its batch with the checkpoint of the close, and would leave the other images to a slice."""
+    history = History()
+    history.run(history.change(NUMBERS[:20]))
+    history.device.round_trip_ns = 10 * MILLISECOND
+
+    async def write_in_order(writes, may_write, write=history.disk.write_in_order):
+        assert not under_way, "GFS-183: two headers are written at the same time"
+        under_way.append(writes)
+        await history.world.sleep_until(history.world.now() + MILLISECOND)
+        return await write(under_way.pop(), may_write)
+
+    under_way, history.disk.write_in_order = [], write_in_order
+    history.world.spawn(history.journal.close(), "close")
+    history.run(history.journal.handover(history.cells[NUMBERS[7]].glock))
+    history.run(history.world.sleep_until(history.world.now() + 100 * MILLISECOND))
+    assert history.run(scan(history.device, history.ring, 0, UUID)).clean
+
+
+def test_a_hand_over_that_has_written_all_images_needs_no_third_flush(monkeypatch):
+    monkeypatch.setattr(slices, "PLACES", 4)
+    history = History()
+    history.run(history.change(NUMBERS[10:13]))  # An undo commit needs valid blocks.
+    history.run(history.journal.checkpoint())
+    history.run(history.change(NUMBERS[:3]))
+    history.run(history.device.write(NUMBERS[-1] + 1, [bytes(BLOCK)]))  # File data needs the first flush.
+    history.device.round_trip_ns, flushes = slices.QUICK, history.device.flushes
+    history.device._end = lambda since, **_: history.device._under_way.remove(since)  # The disk stays slow.
+    for number in NUMBERS[10:13]:
+        history.set(number, 2)
+    history.run(history.journal.handover(history.cells[NUMBERS[10]].glock))
+    history.world.settle()
+    assert history.device.flushes - flushes == 2, "GFS-75"
+
+
 @pytest.mark.parametrize("job", ["handover", "share"])
 @pytest.mark.parametrize(("round_trip_ns", "writes"), [(100 * MICROSECOND, 20), (10 * MILLISECOND, 1)])
 def test_on_a_slow_disk_a_hand_over_leaves_other_images_to_a_slice(job, round_trip_ns, writes):
