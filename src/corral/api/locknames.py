@@ -32,6 +32,7 @@ _STATES: Final = {
     16: "the size of the filesystem",
     17: "the lock of `corral gfs grow`",
     18: "the lock of `corral gfs scrub`",
+    19: "the lock that shows pending deletions",
 }
 _NAMES: Final = {
     2: "the contents of {}",

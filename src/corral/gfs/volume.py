@@ -24,6 +24,7 @@ from corral.base.time import MILLISECOND, SECOND, Instant
 from corral.base.world import World
 from corral.gfs.cache.damage import Damaged
 from corral.gfs.cache.data import DataCache, FileData
+from corral.gfs.cache.deletions import Deletions
 from corral.gfs.cache.errors import Reused
 from corral.gfs.cache.graces import Graces
 from corral.gfs.cache.grants import Grants
@@ -158,6 +159,7 @@ class Volume:
         self.data = DataCache(world, device, self.withdraw)
         self.grants = Grants(world, device)
         self.graces = Graces(world)
+        self.deletions = Deletions(world, lockspace)
         self.is_leaving = False  # This mount restarts, so the other mounts free no file.
         self.device_queue = DeviceQueue(world)
         self.yielder = Yielder(world)
@@ -213,7 +215,8 @@ class Volume:
         return bool(self.freeing) or self.world.now() < self.freed_elsewhere_by
 
     async def wait_for_space(self) -> bool:
-        """Waits briefly for these files. Returns whether another node may have freed one meanwhile."""
+        """Waits briefly for these files, for a caller that keeps its glocks. Returns whether another node may have
+        freed one meanwhile."""
         await self.wait_freed(SECOND)
         if self.world.now() >= self.freed_elsewhere_by:
             return False

@@ -72,6 +72,7 @@ NONDISK_RENAME: Final = 3
 NONDISK_SIZE: Final = 16
 NONDISK_GROW: Final = 17
 NONDISK_SCRUB: Final = 18
+NONDISK_DELETIONS: Final = 19  # cache/deletions.py uses this name without a glock.
 
 # Flags of a holder.
 TRY: Final = 0x1  # fail instead of waiting for another node

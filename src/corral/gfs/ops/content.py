@@ -11,6 +11,7 @@ from errno import EFBIG, EINVAL, EIO, EISDIR, ENOBUFS, ENOSPC, ENXIO
 from typing import Any, Final, final
 
 from corral.api.gfs import O_SYNC, RWF_APPEND, RWF_NOAPPEND, Notifier
+from corral.base.time import Instant
 from corral.base.world import Buffer
 from corral.gfs.cache.data import FileData
 from corral.gfs.cache.inode import S_ISGID, Inode
@@ -30,6 +31,7 @@ from corral.gfs.ops.reading import Reading
 from corral.gfs.ops.sharing import Sharing
 from corral.gfs.ops.thin import Thin
 from corral.gfs.space.allocation import NO_ROOM, Allocation
+from corral.gfs.space.shortage import Shortage
 from corral.gfs.space.superblocks import Superblocks
 from corral.gfs.volume import Volume
 
@@ -47,8 +49,8 @@ class Write:
     """One write request on its way through the steps of `Content.write`."""
 
     __slots__ = (
-        "append", "data", "direct", "failure", "from_cache", "inode", "length", "offset", "outdated", "outdated_end",
-        "raises", "size", "spans", "version",
+        "append", "came", "data", "direct", "failure", "from_cache", "inode", "length", "offset", "outdated",
+        "outdated_end", "raises", "shortage", "size", "spans", "version", "waits_in",
     )  # fmt: skip
 
     def __init__(self, inode: Inode, offset: int, data: Buffer, append: bool, from_cache: bool, direct: bool) -> None:
@@ -66,6 +68,25 @@ class Write:
         self.outdated = -1  # The kernel's pages are outdated from this byte on,
         self.outdated_end = 0  # and up to this one. 0 is the end of the file.
         self.spans: list[Span] | None = None  # A mapping could write these outdated bytes back.
+        self.came: Instant = 0  # This is set for a write that may keep its turn.
+        self.shortage: Shortage | None = None
+        self.waits_in: Shortage | None = None  # This attempt has lacked space, and another one follows.
+
+    @property
+    def keeps_turn(self) -> bool:
+        """Returns whether this write waits for space with the glock held, so that nothing overtakes it."""
+        return self.append or self.from_cache
+
+    def outdate(self, first: int) -> None:
+        self.outdated = first if self.outdated < 0 else min(self.outdated, first)
+
+    async def pause(self) -> None:
+        """Waits between two attempts, without the glock."""
+        shortage, self.waits_in, self.failure = self.waits_in, None, None
+        assert shortage is not None
+        if self.direct:  # The kernel has been notified.
+            self.raises, self.outdated, self.outdated_end, self.spans = False, -1, 0, None
+        await shortage.pause()
 
 
 @final
@@ -103,39 +124,50 @@ class Content:
         volume, found = self.volume, self._handle(handle)
         inode = found.inode if found is not None else volume.inodes.known(ino)
         write = Write(inode, offset, data, append, from_cache, found is not None and found.direct and not from_cache)
-        try:
-            await self._admit(write)
-        except OSError as error:
-            if from_cache:
-                self.lost_pages.add(inode, error)
-            raise
-        written = 0
-        try:
-            if (append or from_cache) and volume.must_throttle:
-                await volume.throttle()
-            view, size = inode.view, inode.size
-            write.size = size
-            if thread and offset != size and (append or view.grown_from <= offset or size < offset <= view.size_max):
-                await self._learn_flags(write, ino, thread)
-            if inode.flags & fmt.PROTECTED:
-                refuse_change(inode, adds=write.append)
-            written = await (self._apply_pages(write) if from_cache else self._apply(write, handle))
-            inode.mtime_ns = inode.ctime_ns = volume.world.wall_ns()
-            if kill_suidgid:
-                clear_suidgid(inode)
-            volume.touch(inode, times_only=not kill_suidgid)
-            if inode.busy_from <= inode.mtime_ns:
-                self._written(inode)
-        except OSError as error:
-            self._note_failure(write, error)
-        finally:
-            # The pages are marked before another request can have the glock.
-            key = _mark_outdated(inode, write.spans) if write.spans is not None else 0
-            self._drop(inode.glock, EX)
-            # This precedes the notifications, which may wait for the page of a write that waits for a thaw.
-            self._changes.leave()
-        if write.outdated >= 0 or write.raises:
-            await self._notify(write, ino, key)
+        if append or from_cache:
+            write.came = volume.world.now()
+        while True:
+            try:
+                await self._admit(write)
+            except OSError as error:
+                if from_cache:
+                    self.lost_pages.add(inode, error)
+                raise
+            written = 0
+            try:
+                if (append or from_cache) and volume.must_throttle:
+                    await volume.throttle()
+                view, size = inode.view, inode.size
+                write.size = size
+                if (
+                    thread
+                    and offset != size
+                    and (append or view.grown_from <= offset or size < offset <= view.size_max)
+                ):
+                    await self._learn_flags(write, ino, thread)
+                if inode.flags & fmt.PROTECTED:
+                    refuse_change(inode, adds=write.append)
+                written = await (self._apply_pages(write) if from_cache else self._apply(write, handle))
+                inode.mtime_ns = inode.ctime_ns = volume.world.wall_ns()
+                if kill_suidgid:
+                    clear_suidgid(inode)
+                volume.touch(inode, times_only=not kill_suidgid)
+                if inode.busy_from <= inode.mtime_ns:
+                    self._written(inode)
+            except OSError as error:
+                self._note_failure(write, error)
+            finally:
+                # The pages are marked before another request can have the glock.
+                key = _mark_outdated(inode, write.spans) if write.spans is not None else 0
+                self._drop(inode.glock, EX)
+                # This precedes the notifications, which may wait for the page of a write that waits for a thaw.
+                self._changes.leave()
+            # The pages of a buffered write cannot be dropped before its reply, so its last attempt does that.
+            if (write.outdated >= 0 or write.raises) and (write.direct or write.waits_in is None):
+                await self._notify(write, ino, key)
+            if write.waits_in is None:
+                break
+            await write.pause()
         if write.failure is not None:
             raise write.failure
         if self._cache.should_write:
@@ -198,16 +230,18 @@ class Content:
             inode.filled.add(offset, length)  # The file may have been given up since the request came.
         late = inode.content_version != write.version
         drops = not direct or notifier is None or notifier.drops_overwritten
-        write.outdated = view.write_begun(
+        outdated = view.write_begun(
             handle, offset, start, size, append=write.append, direct=direct, late=late, drops=drops
         )
-        written = await self.write_held(inode, start, fitting) if length else 0
+        if outdated >= 0:
+            write.outdate(outdated)
+        written = await self._write_bytes(write, start, fitting) if length else 0
         if written < length and direct:
             write.raises = True  # The kernel makes EIO of a short write by io_uring or libaio; see `_note_failure`.
             if not write.append and written < len(fitting):
                 write.failure = self.shortage("for the rest")
         elif written < length:
-            write.outdated = offset + written if write.outdated < 0 else min(write.outdated, offset + written)
+            write.outdate(offset + written)
         if write.failure is None and written:
             view.extension_sent(size, inode.size, offset + written)
         if view.grown_from != NO_SIZE and start == offset:
@@ -228,9 +262,37 @@ class Content:
             end = inode.size
         for first, upto in [(start, end)] if inode.outdated is None else inode.outdated.valid(start, end):
             part = memoryview(write.data)[first - start : upto - start]
-            if first < upto and await self.write_held(inode, first, part) < upto - first:
+            if first < upto and await self._write_bytes(write, first, part) < upto - first:
                 raise self.shortage("on the device" if self._shortage[1] == ENOSPC else "within the quota")
         return write.length
+
+    async def _write_bytes(self, write: Write, start: int, data: Buffer) -> int:
+        """Does what `write_held` does, and gives pending deletions the time to free space (GFS-186). For that, a write
+        that does not keep its turn ends this attempt with a failure."""
+        volume, written = self.volume, 0
+        while True:
+            try:
+                rest = memoryview(data)[written:] if written else data
+                written += await self.write_held(write.inode, start + written, rest)
+                if written == len(data):
+                    return written
+                failure = self.shortage("for the rest")
+            except OSError as error:
+                if error.errno not in NO_ROOM:
+                    raise
+                failure = error
+            shortage = write.shortage = write.shortage or Shortage(volume, write.came or volume.world.now())
+            if not await shortage.hurry(failure):
+                break
+            if shortage.is_pending:
+                if not write.keeps_turn:
+                    write.waits_in, write.failure = shortage, failure
+                    break
+                await shortage.pause()
+        if not written:
+            raise failure
+        self._shortage = type(failure), failure.errno or ENOSPC
+        return written
 
     def shortage(self, where: str) -> OSError:
         """Returns the error that has ended the last short write."""
@@ -243,7 +305,7 @@ class Content:
         # may be one of several of which the write consists, and the size rises only after the last.
         write.raises = write.direct
         if not write.direct:
-            write.outdated = write.offset
+            write.outdate(write.offset)
         if write.from_cache:
             # The kernel keeps mapped pages whose write has failed as clean ones, with bytes that no other node sees.
             write.outdated_end = write.offset + write.length

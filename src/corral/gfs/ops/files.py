@@ -40,6 +40,7 @@ from corral.gfs.ops.names import Names
 from corral.gfs.ops.protection import check_owner, refuse_change, refuse_protected
 from corral.gfs.ops.reserve import reserve
 from corral.gfs.space.quota.errors import DirectoryFull
+from corral.gfs.space.shortage import with_room
 from corral.gfs.space.xattrstore import load_xattrs
 from corral.gfs.volume import Volume
 
@@ -227,8 +228,14 @@ class FileOperations:
     async def setattr(self, ino: int, changes: Changes, handle: int | None, caller: Caller) -> tuple[Attributes, int]:
         if not all(each is None or 0 <= each <= ID_MAX for each in (changes.uid, changes.gid)):
             raise OSError(EINVAL, "an owner or group is a number from 0 to 4294967295")
-        inode, paged = self._inode_of(ino, handle), changes.size is not None
-        with await self.volume.changes.enter(inode.number, paged=paged, urgent=paged and is_awaited(inode)):
+        inode = self._inode_of(ino, handle)
+        if changes.size is not None:
+            return await with_room(self.volume, lambda: self._truncate(inode, changes, caller))
+        with await self.volume.changes.enter(inode.number):
+            return await self._setattr(inode, changes, caller)
+
+    async def _truncate(self, inode: Inode, changes: Changes, caller: Caller) -> tuple[Attributes, int]:
+        with await self.volume.changes.enter(inode.number, paged=True, urgent=is_awaited(inode)):
             return await self._setattr(inode, changes, caller)
 
     async def _setattr(self, inode: Inode, changes: Changes, caller: Caller) -> tuple[Attributes, int]:
@@ -303,7 +310,15 @@ class FileOperations:
         if offset < 0 or length <= 0:
             raise OSError(EINVAL, "impossible range")
         found = self.handles.get(handle)
-        content, inode, end = self.content, found.inode, offset + length
+        try:
+            await with_room(self.volume, lambda: self._fallocate(found.inode, offset, offset + length, kind, keep_size))
+        except DirectoryFull as error:
+            if kind == FALLOC_ZERO_RANGE and found.flags & O_DIRECT:  # QEMU begins a new cluster of qcow2 in this way.
+                raise error.as_full_disk() from None
+            raise
+
+    async def _fallocate(self, inode: Inode, offset: int, end: int, kind: int, keep_size: bool) -> None:
+        content = self.content
         if kind == FALLOC_PUNCH_HOLE:
             await clear(content, inode, offset, min(end, SIZE_MAX), punch=True)
             return
@@ -317,14 +332,9 @@ class FileOperations:
             unwritten = await content.thin.enable()
         if kind == FALLOC_ZERO_RANGE and not unwritten:
             raise OSError(EOPNOTSUPP, f"{Capability.UNWRITTEN.lacking} has the filesystem mounted")
-        try:
-            await reserve(content, inode, offset, end, keep_size=keep_size, gated=True, unwritten=unwritten)
-            if kind == FALLOC_ZERO_RANGE:
-                await clear(content, inode, offset, end, punch=False)
-        except DirectoryFull as error:
-            if kind == FALLOC_ZERO_RANGE and found.flags & O_DIRECT:  # QEMU begins a new cluster of qcow2 in this way.
-                raise error.as_full_disk() from None
-            raise
+        await reserve(content, inode, offset, end, keep_size=keep_size, gated=True, unwritten=unwritten)
+        if kind == FALLOC_ZERO_RANGE:
+            await clear(content, inode, offset, end, punch=False)
 
     async def _zeroes_by_hole(self, inode: Inode, end: int) -> bool:
         """Returns whether ZERO_RANGE up to `end` should leave a hole. Raises OSError if the file is protected."""

@@ -3,6 +3,9 @@
 The freeing rests while guests run on this mount. It is interrupted for a freeze, a restart, and for another node that
 waits for the file, and continues later. An unmount waits for it, unless the cluster has no quorum.
 
+A file that is large or takes more than one turn is entered in `Volume.deletions`. So `corral status` shows it, and a
+write that lacks space on any node ends the rests.
+
 GFS-175  The time for which a freeze or a planned restart waits does not grow with the extents of removed files.
 """
 
@@ -12,7 +15,7 @@ from typing import Final, final
 from corral.base.errors import ClusterError
 from corral.base.time import FOREVER, MILLISECOND, SECOND, Instant
 from corral.gfs.cache.inode import Inode
-from corral.gfs.disk.format import BlockDamaged
+from corral.gfs.disk.format import BLOCK, BlockDamaged
 from corral.gfs.locking.changes import OPEN
 from corral.gfs.locking.glock import EX
 from corral.gfs.space.allocation import Allocation
@@ -42,10 +45,15 @@ class Pacing:
         self._next_count: Instant = 0
         self._has_room = True
 
+    def begin(self, inode: Inode) -> None:
+        if inode.blocks * BLOCK >= PACED_MIN:
+            self._volume.deletions.begin(inode)
+
     async def give_way(self, inode: Inode, worked_ns: int, since: Instant) -> None:
         """Ends a turn that has taken `worked_ns`, and waits for the next one. The first turn of this file has ended at
         `since`. Raises Deferred."""
         world = self._volume.world
+        self._volume.deletions.begin(inode)
         if self._has_time(inode) and world.now() >= self._next_count:
             self._next_count = FOREVER
             world.spawn(self._count_room(), "gfs: count the free blocks")  # The caller holds glocks.
@@ -61,7 +69,8 @@ class Pacing:
     def _has_time(self, inode: Inode) -> bool:
         """Returns whether this is a large clone, guests run here, and nothing waits for the file."""
         volume = self._volume
-        if volume.waiting_for_freed or volume.changes.level != OPEN or inode.glock.demote != EX:
+        is_awaited = volume.waiting_for_freed > 0 or volume.deletions.is_hurried or inode.glock.demote != EX
+        if is_awaited or volume.changes.level != OPEN:
             return False
         is_large_clone = inode.family != 0 and inode.size >= PACED_MIN
         return is_large_clone and bool(volume.grants.by_file) and 0 < len(volume.freeing) <= BACKLOG_MAX

@@ -157,6 +157,7 @@ class References:
         try:
             await self.reclaim(self.volume.inodes.inode(number, formal))
         except OSError as error:
+            self.volume.deletions.end(number, formal)
             if error.errno not in (ESTALE, EAGAIN):
                 counts["reclaim_failed"] = counts.get("reclaim_failed", 0) + 1
 
@@ -165,17 +166,22 @@ class References:
         the inode to the next mount that looks for unlinked inodes (`scan_unlinked`). A freeze defers the work."""
         volume = self.volume
         if volume.refuses() or volume.options.read_only:
+            volume.deletions.end(inode.number, inode.formal)
             return
         if not volume.changes.enter_nowait():
             self._due.append((inode.number, inode.formal))
             return
+        is_deferred = False
         try:
             await self._reclaim(inode)
         except Deferred:
+            is_deferred = True
             self.reclaim_soon(inode.number, inode.formal)
         except Damaged:
             volume.counts["reclaim_failed"] = volume.counts.get("reclaim_failed", 0) + 1  # A repair frees the rest.
         finally:
+            if not is_deferred:
+                volume.deletions.end(inode.number, inode.formal)
             volume.changes.leave()
 
     async def _reclaim(self, inode: Inode) -> None:
@@ -270,6 +276,7 @@ class References:
             inode.data.cut(0)
             journal.when_durable(inode.data.drop_all)  # a commit may be writing it now
         inode.content_version += 1
+        self._pacing.begin(inode)
         await self.freeing.free_blocks(inode, 0, self._pacing)
         if inode.xattr:
             await free_xattrs(self.allocation, inode)

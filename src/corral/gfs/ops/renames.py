@@ -225,7 +225,7 @@ class Renames:
             return move.whiteout.space
         if victim:
             return await self.allocation.space_of([victim], None, intents)
-        return await self.allocation.space(growth, move.target.number, move.target, intents)
+        return await self.allocation.space(growth, move.target.number, move.target, intents, waits=True)
 
     def _drop_space(self, move: Move, space: HeldGroups) -> None:
         if move.whiteout is not None:

@@ -10,7 +10,6 @@ Invariants:
 """
 
 from contextlib import suppress
-from errno import ENOSPC
 from typing import Final, final
 
 from corral.base.time import SECOND
@@ -94,17 +93,6 @@ class Sharing:
         """Gives new places to a part of the blocks [low, high) that has block `first`, and returns that part. If space
         is short, it is a part of [first, end). It does not wait after the change. If no other extent has block `first`,
         the block keeps its place, and the result is empty."""
-        try:
-            return await self._try_replace(inode, low, first, end, high, written)
-        except OSError as error:
-            if error.errno != ENOSPC or not self.volume.expects_space:
-                raise
-        await self.volume.wait_for_space()  # The removal of a clone has perhaps waited for the family.
-        return await self._try_replace(inode, low, first, end, high, written)
-
-    async def _try_replace(
-        self, inode: Inode, low: int, first: int, end: int, high: int, written: bool
-    ) -> tuple[int, int]:
         families, extents = self.families, extents_of(inode)
         logical, physical, _, _ = extents.find(first)
         shift = physical - logical

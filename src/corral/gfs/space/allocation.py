@@ -184,14 +184,15 @@ class Allocation:
         return True
 
     async def space(
-        self, need: int, goal: int, inode: Inode | None, intents: list[Intent] = NO_INTENTS
+        self, need: int, goal: int, inode: Inode | None, intents: list[Intent] = NO_INTENTS, *, waits: bool = False
     ) -> "HeldGroups":
         """Holds a group with `need` free blocks, near block `goal` if there are any. `inode`: the file that gets the
         blocks. `intents`: what else the step does to quotas. Raises ENOSPC if there is no such group, and the errors of
-        `Admission.admit`."""
+        `Admission.admit`. `waits` is for an operation that shortage.py does not repeat: it waits briefly for the
+        deletions of this mount."""
         ticket = await self.quotas.admit(inode, need, intents) if self.volume.has_quotas else None
         try:
-            return (await self._space(need, goal, inode)).under(ticket)
+            return (await self._space(need, goal, inode, waits)).under(ticket)
         except BaseException:
             _cancel(ticket)
             raise
@@ -209,7 +210,7 @@ class Allocation:
             return None
         return HeldGroups(volume, self, [rgrp], inode)
 
-    async def _space(self, need: int, goal: int, inode: Inode | None) -> "HeldGroups":
+    async def _space(self, need: int, goal: int, inode: Inode | None, waits: bool = True) -> "HeldGroups":
         volume = self.volume
         journal = volume.journal
         if need > journal.step_max:
@@ -234,7 +235,7 @@ class Allocation:
                     return HeldGroups(volume, self, [rgrp], inode)
                 volume.locks.drop(rgrp.glock, EX)
             if attempt == 0:
-                if await volume.wait_for_space():
+                if waits and await volume.wait_for_space():
                     await journal.commit()
                     continue
                 if not journal.running.when_durable and durable == journal.running.number - 1:
@@ -247,8 +248,8 @@ class Allocation:
         raise OSError(ENOSPC, "no space left in the filesystem")
 
     async def space_for_shared(self, nodes: int, shared: int, goal: int, inode: Inode) -> "HeldGroups":
-        """Does what `space` does, for a step that also gives the file `shared` blocks of another one. They count for
-        its quotas, but need no group."""
+        """Does what `space` does with `waits`, for a step that also gives the file `shared` blocks of another one. They
+        count for its quotas, but need no group."""
         ticket = await self.quotas.admit(inode, nodes + shared, NO_INTENTS) if self.volume.has_quotas else None
         try:
             return (await (self._space(nodes, goal, inode) if nodes else self._space_of([], inode))).under(ticket)
@@ -352,7 +353,7 @@ class Allocation:
         ticket = await self.quotas.admit(inode, 0, NO_INTENTS) if self.volume.has_quotas else None
         try:
             if nodes:
-                return (await self._space_with(nodes, inode.number, inode, number)).under(ticket)
+                return (await self._space_with(nodes, inode.number, inode, number, False)).under(ticket)
             return (await self._space_of([number] if number else [], inode)).under(ticket)
         except BaseException:
             _cancel(ticket)
@@ -385,17 +386,17 @@ class Allocation:
         return HeldGroups(volume, self, rgrps, inode)
 
     async def space_with(self, need: int, goal: int, inode: Inode, number: int, intents: list[Intent]) -> "HeldGroups":
-        """Holds a group as `space` does, and also the group of block `number`, unless that is 0."""
+        """Holds a group as `space` does with `waits`, and also the group of block `number`, unless that is 0."""
         ticket = await self.quotas.admit(inode, need, intents) if self.volume.has_quotas else None
         try:
-            return (await self._space_with(need, goal, inode, number)).under(ticket)
+            return (await self._space_with(need, goal, inode, number, True)).under(ticket)
         except BaseException:
             _cancel(ticket)
             raise
 
-    async def _space_with(self, need: int, goal: int, inode: Inode, number: int) -> "HeldGroups":
+    async def _space_with(self, need: int, goal: int, inode: Inode, number: int, waits: bool) -> "HeldGroups":
         while True:
-            space = await self._space(need, goal, inode)
+            space = await self._space(need, goal, inode, waits)
             rgrp = space.rgrp
             if not number or rgrp.contains(number):
                 return space

@@ -118,7 +118,7 @@ class Families:
         formal = await creation.new_formal()
         glock = await self._hold_glock(formal)
         try:
-            space = await self.allocation.space(1, inode.number, None)
+            space = await self.allocation.space(1, inode.number, None, waits=True)
         except BaseException:
             self.volume.locks.drop(glock, EX)
             raise

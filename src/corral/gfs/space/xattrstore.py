@@ -34,7 +34,7 @@ async def store_xattrs(allocation: Allocation, inode: Inode, values: dict[bytes,
     if count > most:
         raise OSError(ENOSPC, f"the extended attributes of one file have at most {most * fmt.XATTR_SIZE // 1024} KiB")
     if count > len(blocks):
-        space = await allocation.space(count - len(blocks), inode.number, inode)
+        space = await allocation.space(count - len(blocks), inode.number, inode, waits=True)
     else:
         await volume.throttle()  # Any number of calls may have waited for their inodes.
         space = await allocation.space_of([block.number for block in blocks[count:]], inode)

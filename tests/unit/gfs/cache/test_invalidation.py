@@ -345,12 +345,12 @@ def test_a_truncation_after_a_failed_direct_write_has_the_last_word(pair: Pair) 
 
 
 def short_once(right: Any) -> Any:
-    """The filesystem is full in the first call."""
+    """The filesystem is full in both attempts of the first write."""
     calls: list[int] = []
 
     async def write_held(self: Any, inode: Any, start: int, data: Any) -> int:
         calls.append(start)
-        return 0 if len(calls) == 1 else int(await right(self, inode, start, data))
+        return 0 if len(calls) <= 2 else int(await right(self, inode, start, data))
 
     return write_held
 

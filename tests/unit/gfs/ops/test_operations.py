@@ -457,7 +457,7 @@ def test_a_failed_fallocate_keeps_what_others_wrote_between_its_steps(
     async def step(*arguments: Any, **more: Any) -> int:
         nonlocal steps
         steps += 1
-        if steps == 6:
+        if steps >= 6:
             raise OSError(errno.ENOSPC, "no space left")
         return await right(*arguments, **more)
 

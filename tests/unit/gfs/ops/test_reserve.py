@@ -22,6 +22,7 @@ def test_a_failed_fallocate_leaves_what_another_node_has_appended_meanwhile(monk
         """Between the look at the file and the first step, another node appends to it, and fills a part of the disk."""
         found = await right(totals)
         if totals is pair.one.totals:
+            monkeypatch.undo()
             opened = await pair.two.open(ino, O_RDWR | O_APPEND, ME)
             await pair.two.write(0, opened.handle, 0, b"b" * BLOCK, append=True, from_cache=False, kill_suidgid=False)
             await pair.two.fsync(0, opened.handle, data_only=False)
@@ -33,7 +34,6 @@ def test_a_failed_fallocate_leaves_what_another_node_has_appended_meanwhile(monk
     monkeypatch.setattr(Totals, "usage", usage)
     volume = pair.one.volume
     pair.run(refused(pair, handle, pair.run(right(pair.one.totals)).blocks_free - SPARE * len(volume.rgrps) + 1))
-    monkeypatch.undo()
     assert pair.read(pair.two, ino)[: 2 * BLOCK] == b"a" * BLOCK + b"b" * BLOCK
 
 

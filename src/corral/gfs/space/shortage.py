@@ -1,0 +1,69 @@
+"""The wait of a write that lacks space, while deletions may still free some.
+
+A write fails only in an attempt that began after it had found no deletion, because one may end between a search for
+blocks and the question.
+
+Invariants:
+  GFS-186  A write, a truncation or a fallocate that lacks space ends the rests of the deletions on all mounts, and gets
+           the space that they free within PATIENCE.
+  GFS-187  It waits only while a deletion is pending, for at most PATIENCE, and without glocks. Only an append and the
+           write of a mapped page keep the glock of their file, because nothing may overtake them.
+"""
+
+from collections.abc import Awaitable, Callable
+from errno import ENOSPC
+from typing import Final, TypeVar, final
+
+from corral.base.time import MILLISECOND, SECOND, Instant
+from corral.gfs.locking.changes import OPEN
+from corral.gfs.volume import Volume
+
+PATIENCE: Final = 5 * SECOND
+PAUSE_MIN: Final = 10 * MILLISECOND
+PAUSE_MAX: Final = 200 * MILLISECOND  # Each attempt takes groups and the family from the mount that deletes.
+
+T = TypeVar("T")
+
+
+@final
+class Shortage:
+    """The attempts of one operation, whose patience has begun at `since`."""
+
+    def __init__(self, volume: Volume, since: Instant) -> None:
+        self.is_pending = False  # Space may still come, so the caller pauses before its next attempt.
+        self._volume: Final = volume
+        self._end: Final = since + PATIENCE
+        self._pause = PAUSE_MIN
+        self._is_over = False
+
+    async def hurry(self, error: OSError) -> bool:
+        """Follows an attempt that has failed with this error, and returns whether the caller makes another one."""
+        volume = self._volume
+        # A freeze or a restart waits for this operation, and has interrupted the deletions.
+        if error.errno != ENOSPC or self._is_over or volume.world.now() >= self._end or volume.changes.level != OPEN:
+            return False
+        self.is_pending = await volume.deletions.hurry(self._end) or volume.expects_space
+        self._is_over = not self.is_pending
+        return True
+
+    async def pause(self) -> None:
+        world = self._volume.world
+        await world.sleep_until(min(self._end, world.now() + self._pause))
+        self._pause = min(2 * self._pause, PAUSE_MAX)
+        self._volume.refuse()
+
+
+async def with_room(volume: Volume, attempt: Callable[[], Awaitable[T]]) -> T:
+    """Repeats an operation while it lacks space that may still come. The caller is outside the gate, and holds no
+    glock."""
+    shortage: Shortage | None = None
+    while True:
+        try:
+            return await attempt()
+        except OSError as error:
+            failure = error
+        shortage = shortage or Shortage(volume, volume.world.now())
+        if not await shortage.hurry(failure):
+            raise failure
+        if shortage.is_pending:
+            await shortage.pause()

@@ -1,0 +1,267 @@
+"""A write that lacks space hurries the deletions of all mounts, and waits for them (GFS-186, GFS-187)."""
+
+from contextlib import suppress
+from errno import ENOSPC
+from random import Random
+
+import pytest
+
+from corral.api.gfs import FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, O_DIRECT, O_RDWR, ROOT, Changes
+from corral.base.time import MILLISECOND, SECOND
+from corral.gfs.cache.deletions import Deletions
+from corral.gfs.ops import freeing, pacing
+from corral.gfs.ops.content import Content
+from corral.gfs.ops.sharing import Sharing
+from corral.gfs.space.shortage import PATIENCE, Shortage
+from tests.support.engines.gfs.nodes import ME, Cluster
+from tests.support.gfs.enginelocks import Engines
+from tests.support.gfs.mounted import fails
+from tests.support.gfs.world import BLOCK, World
+from tests.support.plants.beside import caught_by
+from tests.support.plants.source import rewrite
+
+pytestmark = pytest.mark.interpreted
+
+RUNS = 20  # The snapshot frees its own blocks after so many shared runs.
+OWN = 300
+OLD, NEW = b"A" * BLOCK, b"N" * 40 * BLOCK
+
+
+class Site:
+    """Two mounts of a full filesystem. The first has a guest. Its image and its snapshot share the end, which a
+    deletion releases first. Each step of that takes `step_ns`, and with its rests the deletion takes over 5 s."""
+
+    def __init__(self, monkeypatch, *, left=0, step_ns=10 * MILLISECOND, engines=False):
+        self.world = world = World()
+        self.cluster = Cluster(world, Random(1), Engines(world) if engines else None)
+        self.cluster.commit_ns = 5 * SECOND
+        self.run = world.run
+        self.run(self.cluster.begin(2))
+        self.one, self.two = (node.filesystem for node in self.cluster.nodes)
+        self.run(self._fill(left))
+
+        async def slowly(*arguments, release=Sharing.release_step):
+            await world.sleep_until(world.now() + step_ns)
+            return await release(*arguments)
+
+        async def stays_roomy(_pacing):
+            """The totals of a mount lag behind the writes of other nodes."""
+
+        monkeypatch.setattr(Sharing, "release_step", slowly)
+        monkeypatch.setattr(pacing.Pacing, "_count_room", stays_roomy)
+        monkeypatch.setattr(freeing, "TURN_STEPS", 1)
+        for name, value in {"PACED_MIN": 1, "SLOWER": 100, "REST_MAX": SECOND}.items():
+            monkeypatch.setattr(pacing, name, value)
+
+    async def _fill(self, left):
+        one, handles = self.one, {}
+        for name in (b"image", b"snapshot", b"filler", b"log", b"guest"):
+            flags = O_RDWR | O_DIRECT * (name == b"guest")
+            handles[name] = (await one.create(ROOT, name, 0o100600, flags, ME))[1].handle
+        image, snapshot, filler, log, self.guest = handles.values()
+        await write(one, image, 0, OLD * (100 + 2 * RUNS))
+        for block in range(100, 100 + 2 * RUNS, 2):
+            await one.fallocate(0, image, block * BLOCK, BLOCK, FALLOC_PUNCH_HOLE | FALLOC_KEEP_SIZE)
+        one.clones.least = 0
+        await one.clone(image, 0, snapshot, OWN * BLOCK, 1 << 30, kill_suidgid=False)
+        kept = (await one.create(ROOT, b"kept", 0o100600, O_RDWR, ME))[1].handle
+        await one.clone_whole(image, kept, kill_suidgid=False)
+        await write(one, snapshot, 0, OLD * OWN)
+        await write(one, log, 0, OLD)
+        await one.fallocate(0, log, 0, (1 + left) * BLOCK, FALLOC_KEEP_SIZE)
+        await write(one, self.guest, 0, OLD)
+        size, at = 1024, 0
+        while size:
+            try:
+                await one.fallocate(0, filler, at * BLOCK, size * BLOCK, 0)
+                at += size
+            except OSError:
+                size //= 2
+        with suppress(OSError):
+            for number in range(100):  # These take the blocks that data cannot get.
+                await one.mknod(ROOT, b"%d" % number, 0o100600, 0, ME)
+        for handle in (image, snapshot, filler, log, kept):
+            await one.release(0, handle, None)
+        await one.sync()
+
+    def wait(self, ns):
+        self.run(self.world.sleep_until(self.world.now() + ns))
+
+    def delete(self):
+        ino = self.run(self.two.lookup(ROOT, b"snapshot", ME)).ino
+        self.two.forget(ino, 1)
+        self.run(write(self.one, self.guest, 0, OLD))
+        self.run(self.one.unlink(ROOT, b"snapshot", ME))
+        self.one.forget(ino, 1)
+        self.wait(50 * MILLISECOND)
+        assert self.one.volume.grants.by_file, "only a mount with guests rests"
+
+    def open(self, fs, name, flags=0):
+        ino = self.run(fs.lookup(ROOT, name, ME)).ino
+        return ino, self.run(fs.open(ino, O_RDWR | flags, ME)).handle
+
+    def read(self, fs, name, offset, size):
+        ino, handle = self.open(fs, name)
+        return b"".join(map(bytes, self.run(fs.read(ino, handle, offset, size))))
+
+    def end(self):
+        self.run(self.cluster.unmount())
+        self.run(self.cluster.check())
+
+
+def write(fs, handle, offset, data, *, append=False, from_cache=False):
+    return fs.write(0, handle, offset, data, append=append, from_cache=from_cache, kill_suidgid=False)
+
+
+async def whole(writing):
+    assert await writing == len(NEW), "GFS-186: the write is short"
+
+
+def begin(site, fs, kind):
+    """Returns a call that needs space, and the place at which its file then has NEW."""
+    name, offset = (b"image", 0) if kind.endswith(("copying", "mapped", "cut")) else (b"log", BLOCK)
+    ino, handle = site.open(fs, name, O_DIRECT * kind.startswith("direct"))
+    if kind == "fallocate":
+        return fs.fallocate(ino, handle, offset, len(NEW), 0), None
+    if kind == "cut":  # The second call must copy the last block.
+        site.run(fs.setattr(ino, Changes(size=(100 + 2 * RUNS) * BLOCK - 1), handle, ME))
+        return fs.setattr(ino, Changes(size=1 << 20), handle, ME), None
+    call = write(fs, handle, offset, NEW, append=kind.endswith("append"), from_cache=kind == "mapped")
+    return whole(call), (name, offset, len(NEW))
+
+
+KINDS = ["buffered", "direct", "copying", "direct copying", "append", "direct append", "mapped", "fallocate", "cut"]
+
+
+def succeeds(site, fs, kind):
+    call, place = begin(site, fs, kind)
+    site.delete()
+    began = site.world.now()
+    site.run(call)
+    assert RUNS * 5 * MILLISECOND < site.world.now() - began < SECOND, "GFS-186"
+    assert place is None or site.read(site.one if fs is site.two else site.two, *place) == NEW
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_write_gets_the_space_of_a_deletion_on_another_node(monkeypatch, kind):
+    site = Site(monkeypatch)
+    succeeds(site, site.two, kind)
+    site.end()
+
+
+@pytest.mark.parametrize("kind", ["buffered", "direct copying"])
+def test_a_write_gets_the_space_of_a_deletion_on_its_own_node(monkeypatch, kind):
+    site = Site(monkeypatch)
+    succeeds(site, site.one, kind)
+    site.end()
+
+
+@pytest.mark.parametrize("kind", ["buffered", "direct", "append"])
+def test_a_write_with_room_for_a_part_is_not_short(monkeypatch, kind):
+    site = Site(monkeypatch, left=5, engines=True)
+    succeeds(site, site.two, kind)
+
+
+@pytest.mark.parametrize("kind", ["buffered", "direct copying", "append", "fallocate"])
+def test_without_a_deletion_a_full_disk_fails_at_once(monkeypatch, kind):
+    site = Site(monkeypatch)
+    site.run(site.one.freezing.drain())  # This publishes the totals.
+    site.run(site.one.freezing.thaw())
+    call, began = begin(site, site.two, kind)[0], site.world.now()
+    with fails(ENOSPC):
+        site.run(call)
+    assert site.world.now() - began < MILLISECOND, "GFS-187"
+
+
+@pytest.mark.parametrize("kind", ["direct copying", "append"])
+def test_all_writes_fail_after_five_seconds_if_the_deletion_takes_longer(monkeypatch, kind):
+    async def fail(call):
+        with fails(ENOSPC):
+            await call
+        ends.append(site.world.now() - began)
+
+    site = Site(monkeypatch, step_ns=SECOND)
+    calls, ends = [begin(site, site.two, kind)[0] for _ in range(3)], []
+    site.delete()
+    began = site.world.now()
+    for call in calls:
+        site.world.spawn(fail(call), "write")
+    site.wait(2 * PATIENCE)
+    assert [round(end / SECOND, 1) for end in ends] == [5] * 3, "GFS-187"
+
+
+def test_a_waiting_write_keeps_neither_its_file_nor_a_freeze_waiting(monkeypatch):
+    site = Site(monkeypatch, step_ns=200 * MILLISECOND)
+    call, place = begin(site, site.two, "copying")
+    site.delete()
+    writing = site.world.spawn(call, "write")
+    site.wait(SECOND)
+    began = site.world.now()
+    assert site.read(site.one, b"image", 0, BLOCK) == OLD
+    site.run(site.two.freezing.drain())
+    assert site.world.now() - began < 100 * MILLISECOND, "GFS-187"
+    site.run(site.two.freezing.thaw())
+    site.wait(PATIENCE)
+    assert writing.done()
+    assert site.read(site.one, *place) == NEW
+
+
+def test_waiting_appends_keep_their_order(monkeypatch):
+    site = Site(monkeypatch)
+    handle = site.open(site.two, b"log", O_DIRECT)[1]
+    site.delete()
+    for number in range(1, 9):
+        site.world.spawn(write(site.two, handle, number * BLOCK, b"%4096d" % number, append=True), "append")
+        site.wait(23 * MILLISECOND)
+    site.wait(SECOND)
+    assert site.read(site.one, b"log", BLOCK, 8 * BLOCK).split() == [b"%d" % number for number in range(1, 9)]
+
+
+def test_a_deletion_is_shown_until_its_end_also_during_a_freeze(monkeypatch):
+    site = Site(monkeypatch)
+    deletions = site.one.volume.deletions
+    site.delete()
+    files, first = deletions.pending()
+    site.wait(PATIENCE)
+    site.run(site.one.freezing.drain())
+    assert deletions.pending()[0] == files == 1
+    assert OWN * BLOCK < deletions.pending()[1] < first < (OWN + 200) * BLOCK
+    site.run(site.one.freezing.thaw())
+    site.run(begin(site, site.two, "buffered")[0])
+    site.wait(SECOND)
+    assert (deletions.pending(), deletions.is_hurried) == ((0, 0), False)
+    assert not site.run(site.two.volume.deletions.hurry(site.world.now() + SECOND)), "GFS-187"
+
+
+def test_a_write_does_not_wait_for_the_deletion_of_a_failed_mount(monkeypatch):
+    site = Site(monkeypatch)
+    site.delete()
+    site.cluster.kill(site.cluster.nodes[0])
+    assert not site.run(site.two.volume.deletions.hurry(site.world.now() + SECOND)), "GFS-187"
+
+
+# --- planted bugs -----------------------------------------------------------------------------------------------------
+
+
+def on_another_node(monkeypatch):
+    test_a_write_gets_the_space_of_a_deletion_on_another_node(monkeypatch, "direct copying")
+
+
+@caught_by("GFS-186", on_another_node)
+def test_plant_other_mounts_are_not_hurried(patch):
+    rewrite(patch, Deletions, "_ask", "NOQUEUE | NOQUEUEBAST", "NOQUEUE")
+
+
+@caught_by("GFS-186", on_another_node)
+def test_plant_a_deletion_is_not_shown(patch):
+    patch.setattr(Deletions, "_show", lambda _: None)
+
+
+@caught_by("GFS-187", lambda monkeypatch: test_without_a_deletion_a_full_disk_fails_at_once(monkeypatch, "buffered"))
+def test_plant_every_full_disk_is_waited_for(patch):
+    rewrite(patch, Shortage, "hurry", "or volume.expects_space", "or True")
+
+
+@caught_by("GFS-187", test_a_waiting_write_keeps_neither_its_file_nor_a_freeze_waiting)
+def test_plant_a_write_waits_with_its_glock(patch):
+    rewrite(patch, Content, "_write_bytes", "if not write.keeps_turn:", "if False:")
