@@ -150,6 +150,14 @@ class QuotaUse(msgspec.Struct, frozen=True):
     percent: int
 
 
+class PendingDeletions(msgspec.Struct, frozen=True):
+    """The removed files whose blocks a mount is still freeing. Less than `bytes_max` becomes free if other files share
+    some of these blocks."""
+
+    files: int = 0
+    bytes_max: int = 0
+
+
 class MountCondition(msgspec.Struct, frozen=True, kw_only=True):
     """One mountpoint of a node. Programs that open a filesystem without a mount have none."""
 
@@ -195,6 +203,7 @@ class MountCondition(msgspec.Struct, frozen=True, kw_only=True):
     threads_off: str = ""  # This says why the direct threads could not start.
     trim: TrimState | None = None  # This is None if it is not known.
     stalled_seconds: float = 0  # For so long, threads that answer its requests have made no progress.
+    deletions: PendingDeletions | None = None  # This is None if it is not known.
 
     @property
     def shown_state(self) -> str:
@@ -244,6 +253,7 @@ class MountReport(msgspec.Struct, frozen=True):
     threads_off: str = ""
     trim: TrimState | None = None
     stalled_seconds: float = 0
+    deletions: PendingDeletions | None = None
 
 
 def waiting_condition(guardian: int, waiting: WaitingMount) -> MountCondition:

@@ -394,6 +394,7 @@ def _report(
     volume, recovery = native.filesystem.volume, native.filesystem.recovery
     reporter.marked_damaged, reporter.damaged_journal = lambda: volume.superblock.is_damaged, lambda: recovery.damage
     reporter.is_overwritten = partial(note_overwritten, volume)
+    reporter.deletions = volume.deletions.pending
     reporter.kept_for = native.peers.keeper.kept_for
     if cluster.succession is not None:
         reporter.is_successor, reporter.losses = True, cluster.succession.losses

@@ -27,6 +27,7 @@ from corral.ipc.condition import (
     DeadLoop,
     MountReport,
     PageLoss,
+    PendingDeletions,
     QuotaUse,
     ScrubResult,
     SyncKind,
@@ -83,6 +84,7 @@ class MountReporter:
         self.dead_loops: Callable[[], Iterable[LoopDevice]] = tuple
         self.kernel_lack: Callable[[], str] = str
         self.kept_for: Callable[[], Iterable[int]] = tuple
+        self.deletions: Callable[[], tuple[int, int]] = lambda: (0, 0)
         self.is_successor, self.losses = False, ""
         self.sync = ""
         self.lost_pages: LostPages | None = None
@@ -127,6 +129,7 @@ class MountReporter:
             lost_changes=ChangeLoss(lost_at, lost_files) if lost_at else None,
             lun=None if self.lun is None else self.lun.state(), fullest_quota=self._quota,
             overwritten=self._overwritten, threads_off=self.threads_off(), trim=self._trim,
+            deletions=PendingDeletions(*self.deletions()),
         )  # fmt: skip
         return msgspec.to_builtins(report)
 

@@ -13,17 +13,18 @@ from corral.cli.main import main
 from corral.cli.monitor import status as nodestatus
 from corral.fuse.mounttable import MountEntry
 from corral.ipc.answers import NO_ANSWER, DiskWait, LongLockWait, ParticipantState
-from corral.ipc.condition import MountCondition, MountState, NodeCondition, ScrubResult, TrimState
+from corral.ipc.condition import MountCondition, MountState, NodeCondition, PendingDeletions, ScrubResult, TrimState
 from corral.monitor import ownmounts, snapshot
 from corral.monitor.snapshot import NotKnown, Snapshot
 from tests.support.states import membership, node_state
 
 
-def mounted(node, state=MountState.MOUNTED, options="", sync="", **fields):
+def mounted(node, state=MountState.MOUNTED, options="", sync="", deletions=None, **fields):
     space = {"size_bytes": 4 << 30, "free_bytes": 3 << 30} if state is MountState.MOUNTED else {}
     mount = MountCondition(
-        state=state, mountpoint="/srv/data", device="/dev/sdb", filesystem="home", options=options, sync=sync, **space
-    )
+        state=state, mountpoint="/srv/data", device="/dev/sdb", filesystem="home", options=options, sync=sync,
+        deletions=deletions, **space
+    )  # fmt: skip
     return node_state(node, condition=NodeCondition(mounts=(mount,)), **fields)
 
 
@@ -64,6 +65,14 @@ def test_a_mount_with_the_option_discard_or_another_lock_manager_is_marked(statu
     _, lines, _ = status(*(mounted(node, options=each) for node, each in enumerate(options, 1)))
     states = [line.partition(" 3.0G")[0] for line in lines if "3.0G" in line]
     assert states == ["1 mounted (discard)", "2 mounted", "3 mounted (lock_libdlm)"]
+
+
+def test_a_pending_deletion_is_shown_with_its_space(status):
+    pending = (PendingDeletions(2, 5 << 30), PendingDeletions(), None)
+    _, lines, document = status(*(mounted(node, deletions=each) for node, each in enumerate(pending, 1)))
+    shown = [line for line in lines if "freeing" in line]
+    assert shown == ["node 1 is still freeing 2 removed files in /srv/data; up to 5.0G will become free"]
+    assert document["nodes"][0]["mounts"][0]["deletions"] == {"files": 2, "bytes_max": 5 << 30}
 
 
 def test_each_mount_shows_the_command_that_makes_its_changes_durable(status):

@@ -36,7 +36,7 @@ from corral.ipc.answers import (
     ParticipantFigures,
     PendingVictim,
 )
-from corral.ipc.condition import KeptStatus, MountState
+from corral.ipc.condition import KeptStatus, MountState, PendingDeletions
 from corral.ipc.disks import MountDisk
 from corral.monitor.health import unreachable, verdict_of
 from corral.monitor.metrics import serving
@@ -201,6 +201,14 @@ def test_a_state_of_two_programs_with_the_same_labels_stays_0_or_1():
 
 
 # --- the whole cluster -----------------------------------------------------------------------------------------------
+
+
+def test_only_a_mount_that_reports_its_deletions_has_their_series():
+    deleting = state_of(2, condition={"mounts": (replace(MOUNT, deletions=PendingDeletions(1, 4096)),)})
+    found = scrape_of(snapshot_of({2: deleting}), {})
+    place = {"mountpoint": "/srv/data", "filesystem": "data"}
+    assert value(found, "corral_cluster_mount_deleting_bytes", node="beta", **place) == 4096
+    assert "corral_cluster_mount_deleting_bytes" not in about("gamma", found)
 
 
 def test_a_node_shows_the_mounts_waits_and_files_of_the_others():

@@ -1,7 +1,7 @@
 """The command `corral status` shows the members, mounts and waits of all nodes, and the verdict."""
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from corral.api.cman import FILESYSTEM_PREFIX
 from corral.base.errors import ClusterError
 from corral.base.ids import NodeId
-from corral.base.words import yes
+from corral.base.words import count, yes
 from corral.cli import nodenames
 from corral.cli.nodenames import quorum_lines
 from corral.cli.output import json_option, print_json, print_lines, print_table, tell
@@ -32,6 +32,8 @@ from corral.real.installation import LocalNode
 
 if TYPE_CHECKING:
     from corral.localcluster.status import LocalStatus
+
+Mounted = dict[NodeId, tuple[MountCondition, ...] | None]
 
 
 @click.command()
@@ -154,7 +156,7 @@ def _print_nodes(snapshot: Snapshot) -> None:
         print_lines(f"what to do: {remedy}")
 
 
-def _print_details(snapshot: Snapshot, mounted: dict[NodeId, tuple[MountCondition, ...] | None]) -> None:
+def _print_details(snapshot: Snapshot, mounted: Mounted) -> None:
     """Prints the mounts, the waits and the verdict. In `mounted`, None stands for mounts that are not known."""
     names = snapshot.names
     rows: list[tuple[str, ...]] = []
@@ -171,9 +173,18 @@ def _print_details(snapshot: Snapshot, mounted: dict[NodeId, tuple[MountConditio
     if any(mounted.values()) or any(group.name.startswith(FILESYSTEM_PREFIX) for group in snapshot.groups):
         print_lines("")
         print_table("", ("node", "mount", "free", "mountpoint", "device", "command to sync"), rows)
+    print_lines(*_deletion_lines(names.label, mounted))
     if waits := wait_lines(snapshot):
         print_lines("", *waits)
     print_lines("", *replace(verdict_of(snapshot), trims=(), scrubs=()).lines())  # `corral health` has these notes.
+
+
+def _deletion_lines(label: Callable[[NodeId], str], mounted: Mounted) -> Iterator[str]:
+    for node, found in mounted.items():
+        for each in found or ():
+            if each.deletions is not None and each.deletions.files:
+                files, most = count(each.deletions.files, "removed file"), size(each.deletions.bytes_max)
+                yield f"node {label(node)} is still freeing {files} in {each.mountpoint}; up to {most} will become free"
 
 
 def _command_to_sync(mount: MountCondition) -> str:

@@ -64,6 +64,11 @@ def _mounts(found: Families, node: str, condition: NodeCondition) -> None:
             found.gauge("corral_cluster_mount_free_bytes", text, mount.free_bytes, **labels)
             text = "The space that a grow to the end of this node's device would add."
             found.gauge("corral_cluster_mount_spare_bytes", text, mount.spare_bytes, **labels)
+            text = (
+                "The space of removed files that this mount is still freeing, with the blocks that other files share."
+            )
+            deleting = None if mount.deletions is None else mount.deletions.bytes_max
+            found.gauge("corral_cluster_mount_deleting_bytes", text, deleting, **labels)
             _scrub(found, mount.scrub, labels)
 
 
