@@ -3,12 +3,9 @@
 The image of the cluster lies on the same XFS, which is on a loop device. The guest writes 4 KiB at random into 1 GiB,
 with 32 requests in flight, unless a row is described here:
 
-    first writes    the first 1,000 writes into a copy that `cp` has made
-    original        the source of that copy, after the copy was removed
+    original        the source of a copy that `cp` has made, after that copy got 1,000 writes and was removed
     backup          `dd` reads the image through the page cache, again and again
     qcow2           `qemu-img bench` writes 4 KiB into each second cluster of a new image, 16 in flight
-    thirty          30 guests on three nodes start together, each on a clone of one template of 128 MiB, beside 30 on
-                    plain images. Each has 4 requests of 4 to 64 KiB in flight, and one in ten is a write
     pause           the longest write of a guest while its image of 100,000 extents is cloned, and then cloned again
 """
 
@@ -23,23 +20,18 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final
 
-from bench import common
 from bench.common import Missing, Row
-from bench.guests import NODES, fill, fio, fragmented, loop_device, removed, repeated, written_cluster, xfs_on
+from bench.guests import fill, fio, fragmented, loop_device, removed, repeated, written_cluster, xfs_on
 from bench.peers import MIB, PAGE
 
 from corral.real.syscalls import copy_file_range
 
 SIZE: Final = 1024 * MIB
 WRITES: Final = "--rw=randwrite --bs=4k --iodepth=32"
-START: Final = "--rw=randrw --rwmixread=90 --bssplit=4k/50:16k/25:64k/25 --blockalign=4k --iodepth=4"
-CLONES: Final = 30
-TEMPLATE: Final = 128 * MIB
 EXTENTS: Final = 100_000
 CLUSTERS: Final = 4000
 RATES: Final = (
     "a plain image",
-    "the first writes into a clone",
     "its original, after the clone is removed",
     "aligned to 512 bytes only",
     "also open without O_DIRECT",
@@ -69,6 +61,12 @@ def copy(source: Path, target: Path) -> Path:
     return target
 
 
+def first_thousand(template: Path) -> float:
+    """Returns the rate of the first 1,000 writes into a copy, which it then removes."""
+    with removed([copy(template, template.with_name("clone.raw"))]) as clone:
+        return fio(clone, f"{WRITES} --number_ios=1000", 60, once=True).rate
+
+
 @contextlib.contextmanager
 def backup(image: Path) -> Iterator[None]:
     with repeated(lambda: _run("dd", f"if={image}", "of=/dev/null", "bs=1M"), 0):
@@ -80,8 +78,7 @@ def rates(directory: Path, seconds: float) -> Iterator[float]:
     """Yields the rate of each row of RATES."""
     with removed([fill(directory / name, SIZE) for name in ("image.raw", "base.raw")]) as (image, base):
         yield fio([image], WRITES, seconds).rate
-        with removed([copy(base, directory / "clone.raw")]) as clone:
-            yield fio(clone, f"{WRITES} --number_ios=1000", 60, once=True).rate
+        first_thousand(base)
         time.sleep(2)  # Both filesystems free a file in the background.
         yield fio([base], WRITES, seconds).rate
         yield fio([image], f"{WRITES} --blockalign=512", seconds).rate
@@ -94,20 +91,6 @@ def rates(directory: Path, seconds: float) -> Iterator[float]:
         begun = time.perf_counter()
         _run("qemu-img", "bench", *f"-w -t none -i native -d 16 -c {CLUSTERS} -s 4k -S 132k".split(), new)
         yield CLUSTERS / (time.perf_counter() - begun)
-
-
-def thirty(mounts: list[Path], seconds: float, runs: int) -> Row:
-    def paths(name: str) -> list[Path]:
-        return [mounts[number % len(mounts)] / f"{name}{number}.raw" for number in range(CLONES)]
-
-    row = Row(f"{CLONES} clones of one template start", "/s", f"{CLONES} plain images")
-    with removed([fill(path, TEMPLATE) for path in paths("plain")]) as plain:
-        for _ in range(runs):
-            with removed([copy(path.with_name(plain[0].name), path) for path in paths("clone")]) as clones:
-                rate = fio(clones, START, seconds).rate
-            time.sleep(2)
-            row.add(rate, beside=fio([*plain[1:], plain[0]], START, seconds).rate)
-    return row
 
 
 def longest_write(image: Path, during: Callable[[], object]) -> float:
@@ -144,14 +127,13 @@ def measure(seconds: float, runs: int) -> list[Row]:
     first = Row(f"the pause for a clone of {EXTENTS:,} extents", "ms", "XFS")
     second = Row("the pause for a second clone", "ms", "the first")
     with xfs(9 * SIZE + SIZE // 2) as plain, written_cluster(6 * SIZE, plain) as layout:
-        mounts = [layout.node(node).mount for node in NODES]
+        mount = layout.node(1).mount
         for _ in range(runs):
-            ours, theirs = list(rates(mounts[0], seconds)), list(rates(plain, seconds))
+            ours, theirs = list(rates(mount, seconds)), list(rates(plain, seconds))
             for row, figure, beside in zip(rows, ours, theirs, strict=True):
                 row.add(figure, beside=beside)
         for _ in range(runs):
-            ours, theirs = pauses(mounts[0]), pauses(plain)
+            ours, theirs = pauses(mount), pauses(plain)
             first.add(ours[0], beside=theirs[0])
             second.add(ours[1], beside=ours[0])
-        common.until(lambda: shutil.disk_usage(mounts[0]).used < SIZE, "the removal of the images", 600)
-        return [*rows, thirty(mounts, seconds, runs), first, second]
+        return [*rows, first, second]

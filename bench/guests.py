@@ -4,6 +4,7 @@ import contextlib
 import json
 import mmap
 import os
+import re
 import shutil
 import subprocess
 import tempfile
@@ -54,6 +55,17 @@ def fio(paths: Sequence[Path], options: str, seconds: float, pids: Sequence[int]
         megabytes += (read["io_bytes"] + write["io_bytes"]) / wall / 1e6
         requests += read["total_ios"] + write["total_ios"]
     return Run(rates, megabytes, cpu / max(requests, 1) * 1e6)
+
+
+def first_writes(image: Path, count: int, depth: int = 32, cache: str = "none", pids: Sequence[int] = ()) -> Run:
+    """Lets QEMU write 4 KiB into the middle of so many units of 64 KiB, which are scattered over an image of 1 GiB. It
+    writes no unit twice, because its step is an odd number of units."""
+    command = ["qemu-img", "bench", "-w", "-f", image.suffix[1:], "-t", cache, "-i", "native", "-d", str(depth)]
+    command += ["-c", str(count), "-s", "4k", "-o", "28k", "-S", str(6257 << 16), str(image)]
+    with common.Spent(pids, own=False) as spent:
+        output = subprocess.check_output(command, text=True, timeout=600)
+    rate = count / float(re.findall(r"completed in ([\d.]+) seconds", output)[0])
+    return Run([rate], rate * PAGE / 1e6, spent.cpu / count * 1e6)
 
 
 def fill(path: Path, size: int, *, direct: bool = True) -> Path:

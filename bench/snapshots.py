@@ -4,7 +4,8 @@ python -m bench.snapshots [--extents 1000000] [--runs 3] [--rows pause age list]
 
 pause   A guest writes 4 KiB at random all the time, with 32 requests in flight. The pause is the time of the last
         step of a clone, for which a snapshot stops the guest. On XFS that is the whole reflink. For qcow2 it is
-        `qemu-img snapshot` of an image on XFS with as many clusters, which stops a guest too.
+        `qemu-img snapshot` of an image on XFS with as many clusters, which stops a guest too. The preparation is all
+        that comes before the last step.
 age     An image of 1 GiB gets 100 snapshots, of which 24 are kept. Its guest rewrites 1,000 places between two.
         A first write copies shared blocks, and an overwrite does not. A rule deletes all 24 at once.
 list    `corral snapshot list` on another node than the one that has written the manifests.
@@ -24,7 +25,7 @@ from typing import Final
 from bench import common
 from bench.aged import SIZE, WRITES, xfs
 from bench.common import Results, Row
-from bench.guests import fill, fio, fragmented, removed, written_cluster
+from bench.guests import fill, fio, first_writes, fragmented, removed, written_cluster
 from bench.lun import is_idle, wait_until_idle
 from bench.peers import PAGE
 from msgspec.structs import replace
@@ -35,6 +36,7 @@ from corral.snapshots.manifest import encode
 from corral.snapshots.subject import GUEST, Subject
 
 READS: Final = "--rw=randread --bs=4k --iodepth=32"
+BEFORE: Final = "the same before"
 SNAPSHOTS: Final = 100
 KEPT: Final = 24
 GUESTS: Final = 500
@@ -55,17 +57,10 @@ def guest(image: Path) -> Iterator[None]:
             running.terminate()
 
 
-def pause(mount: Path, plain: Path, extents: int, runs: int) -> list[Row]:
+def cloning(mount: Path, plain: Path, extents: int, runs: int) -> tuple[Row, Row]:
+    """Returns the rows of the pause and of the preparation. XFS does both in one step."""
     last = Row(f"the pause for a snapshot of {extents:,} extents", "ms", "XFS")
-    whole = Row("the preparation of that snapshot", "s")
-    internal = Row("that pause, beside an internal snapshot", "ms", "qcow2", runs=last.runs)
-    with removed([plain / "image.qcow2"]) as (image,):
-        create = ["qemu-img", "create", "-qfqcow2", "-opreallocation=metadata,extent_size_hint=0"]
-        subprocess.run([*create, image, str(extents << 16)], check=True)
-        for run in range(runs):
-            began = time.perf_counter()
-            subprocess.run(["qemu-img", "snapshot", "-c", f"s{run}", image], check=True)
-            internal.beside.append(1000 * (time.perf_counter() - began))
+    whole = Row(f"the preparation of a snapshot of {extents:,} extents", "s", "XFS")
     with removed([each / "image.raw" for each in (mount, plain)]) as (ours, theirs):
         for image in (ours, theirs):
             fragmented(image, extents)
@@ -78,62 +73,93 @@ def pause(mount: Path, plain: Path, extents: int, runs: int) -> list[Row]:
                 began = time.perf_counter()
                 while not clone.prepare():
                     pass
-                whole.add((prepared := time.perf_counter()) - began)
+                whole.add((prepared := time.perf_counter()) - began, beside=beside)
                 clone.finish()
                 last.add(1000 * (time.perf_counter() - prepared), beside=1000 * beside)
+    return last, whole
+
+
+def pause(mount: Path, plain: Path, extents: int, runs: int) -> list[Row]:
+    last, whole = cloning(mount, plain, extents, runs)
+    internal = Row("that pause, beside an internal snapshot", "ms", "qcow2", runs=last.runs)
+    with removed([plain / "image.qcow2"]) as (image,):
+        create = ["qemu-img", "create", "-qfqcow2", "-opreallocation=metadata,extent_size_hint=0"]
+        subprocess.run([*create, image, str(extents << 16)], check=True)
+        for run in range(runs):
+            began = time.perf_counter()
+            subprocess.run(["qemu-img", "snapshot", "-c", f"s{run}", image], check=True)
+            internal.beside.append(1000 * (time.perf_counter() - began))
     return [last, internal, whole]
 
 
-def age(mount: Path, pids: list[int], runs: int) -> list[Row]:
-    def take(count: int) -> None:
+class AgedImage:
+    """An image of 1 GiB and its snapshots. `pids` has the process of its mount."""
+
+    def __init__(self, mount: Path, pids: list[int]) -> None:
+        (mount / "aged").mkdir()
+        self.path = fill(mount / "aged/image.raw", SIZE)
+        self.subject = directories.subject_of(str(mount / "aged"), {"home": str(mount)})
+        self._pids = pids
+
+    def take(self, count: int) -> None:
         for _ in range(count):
-            fio([image], f"{WRITES} --number_ios=1000", 60, once=True)
-            directories.create(subject, "", {"last": KEPT}, "", "")
-        renew()
+            fio([self.path], f"{WRITES} --number_ios=1000", 60, once=True)
+            directories.create(self.subject, "", {"last": KEPT}, "", "")
+        self._renew()
 
-    def renew() -> None:
+    def _renew(self) -> None:
         with suppress(corral.ClusterError):
-            subject.delete("stays")
-        directories.create(subject, "stays", None, "", "")
-        wait_until_idle(pids)  # The mount frees a deleted snapshot in the background.
+            self.subject.delete("stays")
+        directories.create(self.subject, "stays", None, "", "")
+        wait_until_idle(self._pids)  # The mount frees a deleted snapshot in the background.
 
-    def while_deleting(measure: Callable[[], float]) -> float:
+    def while_deleting(self, measure: Callable[[], float]) -> float:
         with ThreadPoolExecutor(1) as pool:
-            deleting, rate = pool.submit(subject.prune, {"last": 1}, subject.find("stays")), measure()
-            if is_idle(pids):
+            deleting, rate = pool.submit(self.subject.prune, {"last": 1}, self.subject.find("stays")), measure()
+            if is_idle(self._pids):
                 raise SystemExit("the deletion has ended before the measurement")
         deleting.result()
         return rate
 
-    def copying() -> float:
-        return fio([image], f"{WRITES} --number_ios=10000", 60, once=True).rate
+    def first_writes_while_deleting(self) -> Row:
+        def copying() -> float:
+            return first_writes(self.path, 10_000).rate
 
+        row, before = Row(f"first writes after a snapshot while {KEPT} snapshots are deleted", "/s", BEFORE), copying()
+        self._renew()
+        row.add(self.while_deleting(copying), beside=before)
+        return row
+
+
+@contextmanager
+def aged_image(mount: Path, pids: list[int], snapshots: int) -> Iterator[AgedImage]:
+    image = AgedImage(mount, pids)
+    image.take(snapshots)
+    yield image
+    for manifest in image.subject.listing().snapshots:
+        image.subject.delete(manifest.id)
+    image.subject.unlock()
+    image.path.unlink()
+
+
+def age(mount: Path, pids: list[int], runs: int) -> list[Row]:
     def overwriting() -> float:
-        return fio([image], WRITES, 3).rate
+        return fio([image.path], WRITES, 3).rate
 
     reads = Row(f"random reads after {SNAPSHOTS} snapshots, with {KEPT} kept", "/s", "a new image")
-    first, later = (
-        Row(f"{kind} while {KEPT} snapshots are deleted", "/s", "the same before")
-        for kind in ("first writes after a snapshot", "overwrites")
-    )
-    control = Row("overwrites beside a process that only computes", "/s", "the same before")
-    (mount / "aged").mkdir()
-    subject = directories.subject_of(str(mount / "aged"), {"home": str(mount)})
-    with removed([fill(mount / name, SIZE) for name in ("aged/image.raw", "new.raw")]) as (image, new):
-        take(SNAPSHOTS)
+    later = Row(f"overwrites while {KEPT} snapshots are deleted", "/s", BEFORE)
+    control = Row("overwrites beside a process that only computes", "/s", BEFORE)
+    with removed([fill(mount / "new.raw", SIZE)]) as new, aged_image(mount, pids, SNAPSHOTS) as image:
         for _ in range(runs):
-            reads.add(fio([image], READS, 3).rate, beside=fio([new], READS, 3).rate)
-        before = copying()
-        renew()
-        first.add(while_deleting(copying), beside=before)
-        take(KEPT)
-        fio([image], "--rw=write --bs=1m", 600, once=True)
+            reads.add(fio([image.path], READS, 3).rate, beside=fio(new, READS, 3).rate)
+        first = image.first_writes_while_deleting()
+        image.take(KEPT)
+        fio([image.path], "--rw=write --bs=1m", 600, once=True)
         for _ in range(runs):
             with subprocess.Popen(["timeout", "4", "sh", "-c", "while :; do :; done"]):
                 rate = overwriting()
             control.add(rate, beside=overwriting())
-        later.add(while_deleting(overwriting), beside=statistics.median(control.beside))
-    subject.unlock()
+        later.add(image.while_deleting(overwriting), beside=statistics.median(control.beside))
     return [reads, first, later, control]
 
 

@@ -28,7 +28,8 @@ These are measured on corral alone, and `base`, `beside` and `install` only once
     install   eight guests on three nodes fill sparse images at once with writes of 64 KiB: how often a node asks for a
               lock that another one has, and the mean size of an extent in the worst image
 
-`aged` has the rows of bench/aged.py: clones, backups, sectors and qcow2, beside XFS. They need 10 GiB of space.
+`aged` has the rows of bench/aged.py: backups, sectors and qcow2, beside XFS. They need 10 GiB of space.
+`clones` has the rows of bench/clones.py: first writes and snapshots, beside qcow2 and XFS. They need 23 GiB of space.
 `lun` has the rows of bench/lun.py: a LUN with a latency, a quiet guest, and copies. They need 6 GiB of memory.
 
 Each peer is skipped with the reason if it is not installed. Needs root, /dev/fuse, fio, and five times --mib of space.
@@ -50,7 +51,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from bench import aged, common, lun
+from bench import aged, clones, common, lun, snapshots
 from bench.common import HEADING, Missing, Results, Row, until
 from bench.guests import NODES, Run, fill, fio, removed, repeated, servers_of, sparse, written_cluster
 from bench.peers import MIB, PAGE, Peer, moosefs
@@ -355,22 +356,27 @@ OWN_ROWS: Final = ("eight", "watched", "scrubbed", "base", "beside", "extents", 
 
 def parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
-        description=__doc__, epilog=lun.__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+        description=__doc__,
+        epilog=f"{clones.__doc__}\n{lun.__doc__}",
+        formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    rows = (*LOADS, *OWN_ROWS, "aged", "lun")
-    choices = (*rows, *lun.GROUPS, *lun.CASES)
+    rows = (*LOADS, *OWN_ROWS, "aged", "clones", "lun")
+    choices = (*rows, *clones.ROWS, *lun.GROUPS, *lun.CASES)
     parser.add_argument("--rows", nargs="+", choices=choices, default=rows, metavar="ROW", help="default: all")
     parser.add_argument("--peers", nargs="+", choices=PEERS, default=PEERS)
     parser.add_argument("--seconds", type=float, default=4, help="of each run (default: 4)")
     parser.add_argument("--runs", type=int, default=3, help="of each row (default: 3)")
     parser.add_argument("--mib", type=int, default=2048, help="the size of an image (default: 2048)")
     parser.add_argument("--extents", type=int, default=1_000_000, help="each needs 4 KiB more space (default: 1000000)")
+    parser.add_argument("--snapshots", type=int, default=snapshots.SNAPSHOTS, help="before `deletion` (default: 100)")
     parser.add_argument("--mount-options", default="rw", metavar="OPTIONS", help="of corral in the rows `lun`")
     parser.add_argument("--against", default="", metavar="OPTIONS", help="further mount options to compare with there")
     parser.add_argument("--json", type=Path, help="default: bench/results/vm.json, if all rows are measured")
     options = parser.parse_args()
     if options.mib < 64 or options.runs < 1 or options.seconds < 0.1 or not 1 <= options.extents <= 1 << 27:
         parser.error("the least values are --mib 64, --runs 1, --seconds 0.1 and --extents 1; --extents ends at 2^27")
+    if options.snapshots < snapshots.KEPT:
+        parser.error(f"--snapshots must be at least {snapshots.KEPT}, because so many are deleted")
     options.is_whole = options.rows is rows and options.peers is PEERS and options.mount_options == "rw"
     return options
 
@@ -411,11 +417,13 @@ def main() -> None:
     print(HEADING)
     if set(options.rows) & {*LOADS, *OWN_ROWS}:
         measure(results, options)
-    if "aged" in options.rows:
-        try:
+    try:
+        if "aged" in options.rows:
             results.add(*aged.measure(options.seconds, options.runs))
-        except Missing as reason:
-            print(f"without the rows beside XFS: {reason}")
+        for row in clones.measure(options):
+            results.add(row)
+    except Missing as reason:
+        print(f"without the rows beside XFS: {reason}")
     for row in lun.measure(options):
         results.add(row)
     if options.json or options.is_whole:
