@@ -5,7 +5,7 @@ hand-over, a block costs one read for each level of the tree. Only loading await
 need their range loaded.
 """
 
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from typing import Final, final
 
 from corral.gfs.disk import format as fmt
@@ -188,6 +188,13 @@ class ExtentMap:
         """Returns whether any of the blocks [block, block + count) lies in a shared extent."""
         return any(item[1] & SHARE for item in _overlapping(self.root, block, block + count))
 
+    def find_shared(self, block: int) -> Extent:
+        """Returns the shared extent that has this block. Its count is 0 if there is none."""
+        leaf = self._leaf(block)[0]
+        index = bisect_right(leaf.starts, block) - 1
+        logical, physical, count = leaf.item(index) if index >= 0 else (0, 0, 0)
+        return (logical, physical & NUMBER, count) if physical & SHARE and block < logical + count else (0, 0, 0)
+
     def first_shared(self, first: int, end: int) -> int:
         """Returns the first of the blocks [first, end) that lies in a shared extent, or `end`."""
         for logical, physical, _ in _overlapping(self.root, first, end):
@@ -198,8 +205,19 @@ class ExtentMap:
     def own_shifts(self, first: int, end: int) -> list[int]:
         """Returns for the written extents among these blocks that are not shared how far their places on the device lie
         from those in the file. Each distance occurs once."""
-        items = _overlapping(self.root, first, end)
-        return list(dict.fromkeys([physical - logical for logical, physical, _ in items if physical < SHARE]))
+        shifts: list[int] = []
+        while first < end:
+            leaf, upto = self._leaf(first)
+            starts, sizes = leaf.starts, leaf.sizes
+            for index in range(leaf.index(first), bisect_left(starts, end)):
+                size = sizes[index]
+                if size <= COUNT_MAX:  # It has no flag.
+                    logical = starts[index]
+                    shift = leaf.places[index] - logical
+                    if logical + size > first and shift not in shifts:
+                        shifts.append(shift)
+            first = upto
+        return shifts
 
     def written_behind(self, block: int, end: int) -> list[tuple[Extent, bool]]:
         """Returns the written extents of this block's leaf that follow it, and whether each is shared. The list ends

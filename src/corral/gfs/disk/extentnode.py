@@ -141,8 +141,10 @@ class ExtentNode(Meta):
 
     def below(self, first: int, end: int) -> list["ExtentNode"]:
         """Returns the children that are responsible for the blocks [first, end)."""
-        begin = self.index(first)
-        return self.children[begin : max(begin, self.index(end - 1)) + 1]
+        low = self.index(first)
+        if low + 1 == len(self.children) or end <= self.starts[low + 1]:  # Most ranges need no second search.
+            return [self.children[low]]
+        return self.children[low : self.index(end - 1) + 1]
 
     def item(self, index: int) -> Extent:
         """Returns one extent of a leaf."""

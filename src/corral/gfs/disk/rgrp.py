@@ -494,7 +494,8 @@ class Rgrp(Meta):
 
     def take_aside(self, number: int, count: int) -> None:
         self.pending -= count
-        self._take(number - self.data0, count, USED)
+        self.free -= count
+        self._set(number - self.data0, count, USED)
 
     def _find_run(self, want: int) -> int:
         """Returns the start of a long enough free run behind the goal, otherwise of one anywhere, otherwise the first

@@ -211,6 +211,26 @@ def test_neighbouring_leaves_are_loaded_together_and_need_little_memory() -> Non
         World().run(tree.load(END, END, blocks.read))
 
 
+def test_shared_extents_and_own_places_are_found_across_leaves(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(module, "ROOT_ITEMS", 3)
+    monkeypatch.setattr(module, "NODE_ITEMS", 4)
+    rng, blocks, tree = Random(1), Blocks(), ExtentTree(7, Glock(INODE, 7))
+    shared, own = {}, {}
+    assert (tree.find_shared(0), tree.own_shifts(0, 9)) == ((0, 0, 0), [])
+    for first in rng.sample(range(4, 200, 4), 40):
+        place, count, kind = first + 1000 * rng.randint(1, 9), rng.randint(1, 3), rng.choice(("shared", "own", "new"))
+        if kind == "shared":
+            tree.insert_shared(blocks, first, place, count)
+            shared |= dict.fromkeys(range(first, first + count), (first, place, count))
+        else:
+            tree.insert(blocks, first, place, count, kind == "own")
+            own |= dict.fromkeys(range(first, first + count * (kind == "own")), place - first)
+    for first in range(210):
+        end = first + rng.randint(1, 40)
+        assert tree.find_shared(first) == shared.get(first, (0, 0, 0))
+        assert tree.own_shifts(first, end) == [*dict.fromkeys(own[at] for at in range(first, end) if at in own)]
+
+
 def test_neighbours_become_one_extent() -> None:
     tree, blocks = ExtentTree(7, Glock(INODE, 7)), Blocks()
     for number in range(1000):
