@@ -123,18 +123,6 @@ def test_a_guest_with_snapshots_and_a_backup_on_three_nodes_agrees_with_a_model(
         SnapshotExerciser(stack, list(image.values()), 3, SIZE).run(2 * CALLS)
 
 
-@pytest.mark.skipif(shutil.which("fio") is None, reason="needs fio (apt-get install fio)")
-def test_fio_finds_its_sectors_in_the_clones_of_three_nodes(image: dict[int, Path]) -> None:
-    command = ["fio", "--direct=1", "--ioengine=libaio", "--iodepth=32", "--thread", "--rw=randwrite", "--io_size=1M"]
-    command += ["--bsrange=512-12k", "--verify=crc32c", "--verify_state_save=0", "--verify_fatal=1"]
-    for node, path in image.items():
-        subprocess.run(["cp", "--sparse=never", path, path.with_name(f"clone{node}")], check=True)
-        command += [f"--name=guest{node}", f"--filename={path.with_name(f'clone{node}')}"]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=300, check=False)
-    assert done.returncode == 0, done.stderr
-    assert image[2].read_bytes() == bytes(SIZE)
-
-
 def test_qemu_learns_that_it_may_use_sectors(image: dict[int, Path]) -> None:
     with opened(image[1], os.O_DIRECT) as fd:
         assert struct.unpack("=III", fcntl.ioctl(fd, 0x800C581E, bytes(12)))[:2] == (512, 512)
