@@ -9,9 +9,10 @@ from dataclasses import dataclass
 
 from corral.base.hitters import HeavyHitters
 from corral.fuse import protocol as p
-from corral.fuse.direct.loop import SLOTS, SMALL, THREAD_SLOTS, DirectLoop
+from corral.fuse.direct.loop import SLOTS, THREAD_SLOTS, DirectLoop
 from corral.gfs.cache.grants import BlockRange
 from corral.gfs.disk.format import BLOCK
+from corral.gfs.ops.copies import SPREAD_MAX
 from tests.support.engines.direct_threads import Transfer, TwinThreads
 from tests.support.engines.gfs.crash import ViolationError
 
@@ -55,7 +56,7 @@ class SimulatedPump:
         """Returns the data of a read, None for another request that the loop has answered, or PASSED_ON."""
         if not self.loop.is_wanted:
             return PASSED_ON
-        memory = bytearray((data or b"").ljust(max(size, SMALL)))
+        memory = bytearray((data or b"").ljust(max(size, SPREAD_MAX)))
         request = Request(opcode, handle, offset, size, data, self._world.future(), memory, is_durable)
         self._queued.append(request)
         self._read_in_threads()

@@ -2,8 +2,8 @@
 
 `receive` reads requests until one is not covered, and submits the covered ones with one system call. `completed`
 answers them. The data of a request stays in the slot into which the kernel has put it. Only a write into unwritten or
-shared blocks calls the filesystem (docs/internals/design/direct.md). For shared blocks, the slot first reads the unit
-around the data, then writes it to its new place, and then waits for the remap.
+shared blocks calls the filesystem (docs/internals/design/direct.md). For shared blocks, the slot first reads the units
+around the data, then writes them to their new place, and then waits for the remap.
 
 The loop handles only success. A transfer that has failed, or for which the filesystem would have to wait, is handed to
 the session as if it had just arrived. So the rules for errors, repeats and waiting requests exist once.
@@ -40,7 +40,8 @@ THREAD_SLOTS: Final = 1280  # These slots follow those of the loop. The threads 
 BYTES_MAX: Final = 16 << 20  # While so many bytes are under way, no transfer above SMALL begins.
 LARGE_SLOTS: Final = 20  # These slots keep all their memory. The others keep only SMALL bytes after a request.
 SMALL: Final = 64 << 10
-BATCH_MAX: Final = 64  # After so many requests, their transfers begin.
+BATCH_MAX: Final = 64  # After so many requests, the loop looks for other work.
+BATCH_BYTES: Final = 512 << 10  # When so many bytes are to be moved, their transfers begin, so that the disk is busy.
 SECTOR: Final = 512
 LINGER_NS: Final = 300 * MICROSECOND  # The loop polls for so long before other work of the event loop gets its turn.
 
@@ -66,7 +67,8 @@ class _Slot:
         self.is_durable = False  # The request is a write with O_DSYNC.
         self.moved = 0  # This is the length of its transfer. It is -1 when the last one has ended.
         self.copy: Copy | None = None  # The request writes to shared blocks.
-        self.saved = b""  # This is the data of the request while the slot has the unit around it.
+        self.saved = b""  # This is the data of the request while the slot has the units around it.
+        self.spread = 0  # This is the length of these units.
         self.reads_unit = False
         self.waits = False  # The transfer was submitted without RWF_NOWAIT.
         self.converts = False  # The request writes to unwritten blocks.
@@ -274,8 +276,9 @@ class DirectLoop:
     def _receive_batch(self) -> int:
         batch: list[_Slot] = []
         other: _Slot | None = None
+        moved, passed_on = 0, self._passed_on
         try:
-            while len(batch) < BATCH_MAX:
+            for _ in range(BATCH_MAX):
                 free, ahead = self._large or self._small, self.threads.reading
                 if ahead is None:
                     slot = free[-1]
@@ -297,6 +300,12 @@ class DirectLoop:
                 self._admitted += 1
                 self._under_way += 1
                 self._bytes += slot.size
+                moved += slot.moved
+                if moved >= BATCH_BYTES:
+                    full, batch, moved = batch, [], 0
+                    self._submit(full, in_thread=self._in_thread)
+                    if passed_on != self._passed_on or self._is_closed:  # The session may have stopped reading.
+                        break
         finally:
             if batch:
                 self._submit(batch, in_thread=self._in_thread)
@@ -357,6 +366,7 @@ class DirectLoop:
             self._calls.prepare(slot.index, copy.aside.place * BLOCK)
         else:
             slot.saved, slot.reads_unit = bytes(self._pump.data(slot.index)[: slot.size]), True
+            slot.spread = slot.moved
             self._calls.prepare_unit(slot.index, copy.former * BLOCK, slot.moved, False)
         return True
 
@@ -556,6 +566,8 @@ class DirectLoop:
         self._under_way -= 1
         self._bytes -= slot.size
         self.flushing -= slot.opcode == p.FSYNC
+        if slot.spread > SMALL and not (slot.index < LARGE_SLOTS or 0 <= slot.index - SLOTS < LARGE_SLOTS):
+            self._pump.shrink(slot.index)
         if slot.index < SLOTS:
             if slot.size > SMALL:
                 self._shrink(slot, slot.size)
@@ -565,7 +577,7 @@ class DirectLoop:
         assert grant is not None
         if slot.copy is not None:
             slot.copy.aside.put_back()
-            slot.copy, slot.saved, slot.reads_unit = None, b"", False
+            slot.copy, slot.saved, slot.reads_unit, slot.spread = None, b"", False, 0
         if slot.moved >= 0:
             grant.end(slot.moved)
         grant.leave(slot.entry)

@@ -66,7 +66,7 @@ class Pump(Protocol):
         """Copies the request in a slot to the session."""
 
     def data(self, index: int) -> memoryview:
-        """Returns the first SMALL bytes of a slot's data."""
+        """Returns the first SPREAD_MAX bytes of a slot's data."""
 
     def outcome(self, index: int, size: int) -> tuple[int, memoryview]:
         """Returns the number of the read in a slot, and its data."""

@@ -17,6 +17,7 @@ from corral.fuse.direct.parts import Calls
 from corral.fuse.direct.table import Results, Threads
 from corral.fuse.direct.transfers import PAGE
 from corral.fuse.restart.ledger import STAMP, Ledger
+from corral.gfs.ops.copies import SPREAD_MAX
 from corral.real.disk.aio import address_of
 from corral.real.disk.device import RealDisk
 from corral.real.polling import Polling
@@ -183,7 +184,7 @@ class RealPump:
 
     def data(self, index: int) -> memoryview:
         start = index * self._room + PAGE
-        return self._memory[start : start + SMALL]
+        return self._memory[start : start + SPREAD_MAX]
 
     def outcome(self, index: int, size: int) -> tuple[int, memoryview]:
         start = index * self._room + PAGE

@@ -20,6 +20,7 @@ from corral.gfs.ops.sharing import STEPS, Sharing, extents_of, place_of
 from corral.gfs.space.aside import Aside, Wish
 
 UNIT: Final = 16  # A direct write copies aligned units of 64 KiB.
+SPREAD_MAX: Final = 2 * UNIT * BLOCK  # The direct loop reads at most so many bytes around a write.
 
 
 @final
@@ -53,9 +54,8 @@ class Copies:
 
     def units(self, inode: Inode, first: int, end: int) -> tuple[int, int]:
         """Returns the blocks that are copied for the start of [first, end). They lie in one extent and one window."""
-        logical, _, count, _ = extents_of(inode).find(first)
-        border = min(logical + count, first - first % WINDOW + WINDOW)
-        return max(logical, first - first % UNIT), min(border, end + -end % UNIT)
+        logical, _, count = extents_of(inode).find_shared(first)
+        return _units(logical, count, first, end)
 
     async def begin(self, inode: Inode, grant: Grant, entry: BlockRange, first: int, end: int) -> Copy | None:
         """Finds new blocks for a result of `units`, or returns None. The caller holds the glock in EX, and `entry` is
@@ -66,13 +66,21 @@ class Copies:
         aside = await self._allocation.put_aside(_wish(inode, grant, first, end, former))
         return None if aside is None else _copy(inode, grant, entry, first, former, aside)
 
-    def begin_nowait(self, inode: Inode, grant: Grant, entry: BlockRange, first: int, end: int) -> Copy | None:
-        """Does the same for the direct loop, and enters the range. It returns None in place of any wait, and if the
-        file seems to have the last reference."""
-        low = first - first % WINDOW
-        if grant.overlapping(first, end, entry) is not None or not grant.extents.is_loaded(low, low + WINDOW):
+    def begin_nowait(self, inode: Inode, grant: Grant, entry: BlockRange, offset: int, size: int) -> Copy | None:
+        """Does the same for a write of the direct loop, and enters the range. The write must lie in one shared extent,
+        and have whole units or lie within SPREAD_MAX. This returns None in place of any wait, and if the file seems to
+        have the last reference."""
+        block, upto = offset // BLOCK, (offset + size + BLOCK - 1) // BLOCK
+        low = block - block % WINDOW
+        if not grant.extents.is_loaded(low, low + WINDOW):
             return None
-        former = place_of(inode, first)
+        logical, physical, count = grant.extents.find_shared(block)
+        first, end = _units(logical, count, block, upto)
+        if end < upto or (end - first) * BLOCK > max(size, SPREAD_MAX):
+            return None
+        if grant.overlapping(first, end, entry) is not None:
+            return None
+        former = physical + first - logical
         if self._families.known_references(inode, former) == 1:
             return None
         aside = self._allocation.put_aside_nowait(_wish(inode, grant, first, end, former))
@@ -147,13 +155,13 @@ class Copies:
         """Remaps the start of a copy, as far as it lies in one run. Returns False if the file has the only reference to
         the former blocks by now, so that the write belongs there."""
         volume, extents, first, former = self._volume, extents_of(inode), copy.first, copy.former
-        if not extents.is_shared(first):
+        logical, _, size = extents.find_shared(first)
+        if not size:
             return False
         start, references, length = await self._families.run_of(family, former)
         if references == 1:
             await self._sharing.take_over(family, inode, first)
             return False
-        logical, _, size, _ = extents.find(first)
         count = min(copy.aside.count, start + length - former, logical + size - first)
         await volume.journal.wait_for_room()
         nodes = extents.cost(first, 2) + family.counts.cost(start, 2)
@@ -167,6 +175,11 @@ class Copies:
         finally:
             space.done()
         return True
+
+
+def _units(logical: int, count: int, first: int, end: int) -> tuple[int, int]:
+    border = min(logical + count, first - first % WINDOW + WINDOW)
+    return max(logical, first - first % UNIT), min(border, end + -end % UNIT)
 
 
 def _wish(inode: Inode, grant: Grant, first: int, end: int, former: int) -> Wish:

@@ -136,18 +136,12 @@ class Direct:
         return is_marked
 
     def begin_copy(self, grant: Grant, entry: BlockRange, offset: int, size: int) -> Copy | None:
-        """Begins a write to the shared blocks of one extent, which has whole units or lies within one. Returns None if
-        that would have to wait."""
+        """Begins a write to shared blocks. Returns None if it needs the filesystem (`Copies.begin_nowait`)."""
         volume = self._volume
-        if not grant.allows(offset, size, True) or volume.changes.is_busy:
+        inode = volume.inodes.by_number[grant.number] if grant.allows(offset, size, True) else None
+        if inode is None or not inode.family or volume.changes.is_busy:
             return None
-        inode, first, end = volume.inodes.by_number[grant.number], offset // BLOCK, -(-(offset + size) // BLOCK)
-        if not inode.family or not grant.extents.is_loaded(first, first + 1) or not grant.extents.is_shared(first):
-            return None
-        low, high = self._copies.units(inode, first, end)
-        if high < end or (high - low > UNIT and (high - low) * BLOCK != size):
-            return None
-        return self._copies.begin_nowait(inode, grant, entry, low, high)
+        return self._copies.begin_nowait(inode, grant, entry, offset, size)
 
     def end_copy(self, copy: Copy, ended: Callable[[bool | OSError], None]) -> bool:
         """Lets a copy be remapped whose data is on the device. Returns False if the write must be repeated."""

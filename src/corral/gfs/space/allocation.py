@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterator, Sequence
 from errno import EDQUOT, EIO, ENOSPC
 from typing import Final, final
 
+from corral.base.errors import ClusterError
 from corral.gfs.cache.inode import Inode
 from corral.gfs.disk.format import CLUSTER, BlockDamaged
 from corral.gfs.disk.meta import Meta
@@ -34,6 +35,7 @@ MARGIN_SHARE: Final = 64  # A long run of data leaves one in so many blocks of a
 LONG: Final = 64  # blocks
 BITMAPS_MAX: Final = 1024  # bitmaps in memory, besides those in use or changed: 12 MB, for 62 GiB of the disk
 AHEAD_MAX: Final = BITMAPS_MAX // 4  # bitmaps that are loaded together before they are needed
+WINDOW_GROUPS: Final = 3  # groups that are loaded ahead of the search for windows
 
 
 @final
@@ -48,6 +50,7 @@ class Allocation:
         self._full: Final = FullGroups(volume, self.count, self.hold_sound)
         self._loaded: OrderedDict[int, Rgrp] = OrderedDict()  # by index; the group to be examined next comes first
         self._bitmaps = 0  # This is the sum over these groups.
+        self._loads_ahead = False
 
     async def hold_rgrp(self, rgrp: Rgrp, state: int = EX) -> None:
         """Holds and loads one group. Raises EIO if its bitmap is damaged, and leaves the group as it is until a repair:
@@ -330,9 +333,8 @@ class Allocation:
                     return near
                 if near.is_free(number, count):
                     return Aside(near, number, count)
-        own = order.end - order.first
         self._full.windowless = max(self._full.windowless, self._full.passed)
-        while wish.skip >= 0 and self._full.windowless < (own if self._full.passed < own else order.count):
+        while wish.skip >= 0 and self._full.windowless < self._end_of_windows():
             rgrp = rgrps[order.group_at(self._full.windowless)]
             if not rgrp.damaged:
                 if rgrp is not held and not self._is_idle(rgrp):
@@ -340,8 +342,34 @@ class Allocation:
                 if window := rgrp.find_window():
                     return Aside(rgrp, window + wish.skip, count)
             self._full.windowless += 1
+            if not self._loads_ahead:
+                self._loads_ahead = True
+                self.volume.world.spawn(self._load_ahead(), "gfs: load the next groups for copies")
         rgrp = rgrps[order.group_at(self._full.passed)]
         return Aside(rgrp, rgrp.find_run(count), count) if self._is_idle(rgrp) and rgrp.has_run(count) else None
+
+    def _end_of_windows(self) -> int:
+        """Returns the place at which the search for a window ends."""
+        order = self._full.order()
+        own = order.end - order.first
+        return own if self._full.passed < own else order.count
+
+    async def _load_ahead(self) -> None:
+        """Loads the groups that the search for windows reaches next. Scattered writes take a window each, so they pass
+        through a group in milliseconds, and all writes in flight would wait for the next one."""
+        volume, full, place = self.volume, self._full, 0
+        try:
+            while not volume.refuses():
+                place = max(place, full.windowless) + 1
+                if place > full.windowless + WINDOW_GROUPS or place >= self._end_of_windows():
+                    break
+                rgrp = volume.rgrps[full.order().group_at(place)]
+                if not _is_ready(rgrp) and await self.hold_sound(rgrp):
+                    volume.locks.drop(rgrp.glock, EX)
+        except (OSError, ClusterError):
+            pass  # The write that needs the group gets the error.
+        finally:
+            self._loads_ahead = False
 
     def _is_idle(self, rgrp: Rgrp) -> bool:
         """Returns whether a step that does not wait may change the group without a hold."""
@@ -350,7 +378,12 @@ class Allocation:
     async def space_for_overwrite(self, nodes: int, inode: Inode, number: int = 0) -> "HeldGroups":
         """Holds a group for so many nodes, and the group of block `number` unless that is 0. The step adds no data to
         the file. So its nodes are charged, and no limit of a quota refuses them."""
-        ticket = await self.quotas.admit(inode, 0, NO_INTENTS) if self.volume.has_quotas else None
+        volume = self.volume
+        if not (nodes or volume.has_quotas or volume.journal.full):  # Most first writes into a clone are such a step.
+            rgrp = volume.rgrps.containing(number)
+            if rgrp is not None and rgrp.loaded and not rgrp.damaged and volume.locks.try_hold(rgrp.glock, EX):
+                return HeldGroups(volume, self, [rgrp], inode)
+        ticket = await self.quotas.admit(inode, 0, NO_INTENTS) if volume.has_quotas else None
         try:
             if nodes:
                 return (await self._space_with(nodes, inode.number, inode, number, False)).under(ticket)

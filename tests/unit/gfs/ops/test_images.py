@@ -6,13 +6,15 @@ from random import Random
 import pytest
 
 from corral.api.gfs import FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, FALLOC_ZERO_RANGE, O_DIRECT, ROOT
+from corral.fuse import protocol as p
+from corral.fuse.direct.loop import BATCH_BYTES, LARGE_SLOTS
 from corral.gfs.cache.grants import Grant, Grants
 from corral.gfs.cache.kernel.readpages import ReadPages
 from corral.gfs.disk import extent
 from corral.gfs.disk.format import BLOCK
 from corral.gfs.locking.glock import EX
 from corral.gfs.ops.copies import UNIT, Copies
-from tests.support.engines.direct_pump import pass_through
+from tests.support.engines.direct_pump import PASSED_ON, SimulatedPump, pass_through
 from tests.support.engines.gfs import images
 from tests.support.forms import sized
 from tests.support.gfs.clones import CONTENT, MIB, clone, fill_disk, free, inode_of, twins
@@ -115,6 +117,57 @@ def test_a_first_write_copies_one_unit_and_keeps_the_grant():
     assert pass_through(m.volume.grants.by_file[ino], MIB, 512, True)
     m.remount()
     assert (m.read("a"), m.read("b")) == (CONTENT, written(CONTENT, MIB + 5 * BLOCK + 512, b"x" * 512))
+
+
+def guest_of_a_clone(m, megabytes):
+    """Returns the direct loop and a handle of a new clone, on a new mount that has loaded few groups."""
+    m.write("a", CONTENT[:MIB] * megabytes)
+    clone(m, "a", "b")
+    m.remount()
+    handle = m.open("b", DIRECT)[1]
+    m.put(handle, 0, CONTENT[:BLOCK])
+    return SimulatedPump(m.world, m.fs), handle
+
+
+@pytest.mark.parametrize(
+    ("offset", "size", "units"),
+    [(-512, 1024, 2), (BLOCK, UNIT * BLOCK, 2), (0, 4 * UNIT * BLOCK, 4), (-512, UNIT * BLOCK + 1024, 0)],
+)
+def test_the_loop_copies_whole_units_or_the_two_around_a_write(offset, size, units):
+    m, offset = Mounted(), offset + MIB + 3 * UNIT * BLOCK
+    pump, handle = guest_of_a_clone(m, 2)
+    before = free(m)
+    assert m.run(pump.call(p.WRITE, handle, offset, size, b"x" * size)) is (None if units else PASSED_ON)
+    assert before - free(m) == units * UNIT
+    assert m.read("b") == written(CONTENT[:MIB] * 2, offset, b"x" * size * bool(units))
+    m.unmount_clean()
+
+
+def test_a_deep_queue_of_copies_begins_in_parts_and_keeps_only_the_memory_of_the_large_slots():
+    m, batches, shrunk = Mounted(journals=1), [], []
+    pump, handle = guest_of_a_clone(m, 4)
+    pump.shrink, submit = shrunk.append, pump.submit
+    pump.submit = lambda indexes, waits: batches.append(len(indexes)) or submit(indexes, waits)
+    units = range(16, 64, 2)
+    calls = [pump.call(p.WRITE, handle, (unit + 1) * UNIT * BLOCK - 512, 1024, b"x" * 1024) for unit in units]
+    for call in calls:
+        m.world.spawn(call, "write")
+    m.run(m.world.sleep_until(m.world.now() + 100))
+    assert pump.loop.writes == len(units)
+    assert batches[0] == BATCH_BYTES // (2 * UNIT * BLOCK)
+    assert len(shrunk) == len(units) - LARGE_SLOTS
+    assert min(shrunk) >= LARGE_SLOTS
+
+
+def test_scattered_first_writes_find_their_next_groups_loaded():
+    """Each write takes a window, and a group has fewer than four."""
+    m = Mounted(12288, journals=1)
+    pump, handle = guest_of_a_clone(m, 16)
+    results = []
+    for megabyte in range(1, 16):
+        results.append(m.run(pump.call(p.WRITE, handle, megabyte * MIB, BLOCK, b"x" * BLOCK)))
+        m.world.settle()
+    assert results == [None] * 15
 
 
 def test_the_units_of_a_megabyte_merge_in_any_order():
