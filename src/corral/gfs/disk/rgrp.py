@@ -478,13 +478,14 @@ class Rgrp(Meta):
         """Returns the first block of an aligned window that is wholly free, or 0. The next searches for other blocks
         begin behind it, so its rest stays free until they have passed through the whole group."""
         size = WINDOW >> 2
-        at = self.data_bits.find(bytes(size))
-        while at > 0 and at % size:
+        for at in (self.goal >> 2, 0):  # Most windows before the goal are begun, and a search through them is slow.
             at = self.data_bits.find(bytes(size), at + -at % size)
-        if at < 0:
-            return 0
-        self.goal = max(self.goal, 4 * at + WINDOW)
-        return self.data0 + 4 * at
+            while at > 0 and at % size:
+                at = self.data_bits.find(bytes(size), at + -at % size)
+            if at >= 0:
+                self.goal = max(self.goal, 4 * at + WINDOW)
+                return self.data0 + 4 * at
+        return 0
 
     def put_aside(self, number: int, count: int) -> None:
         """Keeps free blocks from being given out, in memory only. `take_aside` or `make_available` ends that."""

@@ -6,7 +6,7 @@ import pytest
 
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.format import BlockDamaged
-from corral.gfs.disk.rgrp import Rgrp, count_state, first_free, free_run, get, set_range
+from corral.gfs.disk.rgrp import WINDOW, Rgrp, count_state, first_free, free_run, get, set_range
 from corral.gfs.locking.glock import RGRP, Glock
 
 
@@ -40,6 +40,16 @@ def test_ranges_against_a_list() -> None:
             limit = rng.randrange(1, 257 - expected)
             run = next((n for n in range(limit) if dumb[expected + n]), limit)
             assert free_run(bits, expected, limit) == run
+
+
+def test_the_search_for_a_window_goes_on_behind_the_last_one_and_then_finds_a_freed_one() -> None:
+    rgrp, found = fresh(3 * WINDOW + 64), []
+    while window := rgrp.find_window():
+        rgrp.put_aside(window + 100, 16)
+        found.append((window - rgrp.data0) / WINDOW)
+        if found == [0, 1]:
+            rgrp.make_available(rgrp.data0 + 100, 16)
+    assert found == [0, 1, 2, 0]
 
 
 def test_random_use_keeps_the_counts_and_never_gives_a_block_twice() -> None:
