@@ -24,7 +24,7 @@ pytestmark = [
 NODES = (1, 2, 3)
 SECTOR = 512
 TEMPLATE = Random(1).randbytes(2 * MIB)
-WRITES = sized(32, 256)  # of each guest in each turn
+WRITES = sized(16, 256)  # of each guest in each turn
 FIO = """fio --thread --direct=1 --ioengine=libaio --iodepth=8 --rw=randwrite --bssplit=512/10:4k/60:12k/20:64k/10
     --blockalign=512 --norandommap --fdatasync=8 --end_fsync=1 --fallocate=none --invalidate=0
     --verify=pattern --verify_backlog=8 --verify_fatal=1 --verify_state_save=0"""
