@@ -257,6 +257,15 @@ class WholeCloning(Protocol):
         these bytes, and the offset of the next part, or 0 after the last one."""
 
 
+@runtime_checkable
+class Parks(Protocol):
+    """A filesystem whose clones can be written on several nodes without taking turns."""
+
+    async def enable_parking(self, *, dry_run: bool = False) -> bool:
+        """Turns that on for good, unless this is a dry run. Returns False if it was on before. Raises EOPNOTSUPP with a
+        sentence that names the nodes whose mounts lack the feature."""
+
+
 class LockRange(msgspec.Struct, gc=False):
     """A POSIX record lock: inclusive byte range, type F_RDLCK, F_WRLCK or F_UNLCK, pid of the owner."""
 

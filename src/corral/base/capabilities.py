@@ -62,6 +62,7 @@ class Capability(Enum):
     SUSPECTS = "0.5.0", "a bad network port costs only its own host", "the flag SUSPECTS"
     OUTLAST = "0.5.0", "heartbeats go on while TCP connects again", "the feature bit FEATURE_OUTLAST"
     BAD_LINKS = "0.5.0", "warnings for a link that loses packets or drops large ones", "the feature bit FEATURE_PROBES"
+    PARKING = "0.5.0", "clones of one template do not wait for each other", "a feature lock"
 
     def __init__(self, since: str, brings: str, sign: str) -> None:
         self.since = since

@@ -166,6 +166,7 @@ def installation_of(
         certificate_problem="" if keeper is None else keeper.problem,
         state_disk=None if free_space is None else free_space.disk,
         mtus=mtus,
+        knows_parking=True,
         state_failure=None if free_space is None else free_space.failure,
         uncompiled_prefix=encodable(sys.prefix) if is_slow else "",
     )

@@ -44,6 +44,7 @@ from corral.fuse.ioctl import (
     fileflags,
     freezing,
     growing,
+    parking,
     quotas,
     scrubbing,
     trimming,
@@ -449,6 +450,7 @@ class FuseOperations:
             p.IOCTL_ADD_JOURNALS,
             growing.IOCTL.command,
             freezing.IOCTL.command,
+            parking.IOCTL.command,
             trimming.IOCTL.command,
             trimming.NIGHTLY.command,
             scrubbing.IOCTL.command,
@@ -464,6 +466,8 @@ class FuseOperations:
             return replies.ioctl_out(0) + await trimming.serve_nightly(self.filesystem, request)
         if command == scrubbing.IOCTL.command:
             return replies.ioctl_out(0) + scrubbing.serve(self.filesystem, node, handle, request)
+        if command == parking.IOCTL.command:
+            return replies.ioctl_out(0) + await parking.serve(self.filesystem, request)
         if command == growing.IOCTL.command:
             return replies.ioctl_out(0) + await growing.serve(self.filesystem, request)
         return replies.ioctl_out(await self.filesystem.add_journals(argument))

@@ -15,7 +15,8 @@ Which part does what:
     creation     new inodes: their formal numbers, their blocks, and what they inherit
     names        lookup, create, link and unlink; `renames` and `listing` build on it
     handles      the open files and directories
-    content      write, truncate, seek; its parts are `reading`, `freeing`, `thin` (unwritten extents) and `sharing`
+    content      write, truncate, seek; its parts are `reading`, `freeing`, `thin` (unwritten extents), `sharing`
+                 and `releases` (of parked extents)
     clones       makes files share blocks
     differences  compares the extents of two files
     direct       reads and writes with O_DIRECT, under the grants of `volume`
@@ -201,6 +202,7 @@ class GfsFilesystem:
         self.exclusive_bytes = self.clones.exclusive_bytes
         self.difference = Differences(volume, self.content.handles).difference
         self.enable_clones = self.clones.enable
+        self.enable_parking = self.content.sharing.parking.enable
         self.seek = self.content.seek
         self.getlk = self.file_locks.getlk
         self.setlk = self.file_locks.setlk
@@ -379,6 +381,7 @@ class GfsFilesystem:
             while self.volume.freeing:
                 await self.volume.wait_freed(SECOND)
             await self.references.forget_lingering()
+            await self.content.releases.release_all()
             with suppress(OSError):
                 await self.totals.publish()
                 await self.trims.note_unmount()

@@ -147,6 +147,7 @@ class Volume:
         self.has_quotas = bool(superblock.incompatible & fmt.QUOTAS)  # Quotas are on, or have been.
         self.uncharged: Callable[[Inode], None]  # This is called for a counted inode whose blocks have changed.
         self.report_change: Callable[[Inode], None] = lambda _inode: None  # See durability.py.
+        self.report_parked: Callable[[Inode, bool], None] = lambda _inode, _is_urgent: None  # See ops/releases.py.
         self.report_move: Callable[[Inode], None] = lambda _directory: None
         settings = {} if options.min_hold_ns is None else {"min_hold_ns": options.min_hold_ns}
         self.locks = Glocks(world, lockspace, **settings)
@@ -176,7 +177,7 @@ class Volume:
         self.withdrawn: str | None = None
         self.refusal: str | None = None  # withdrawn or unmounted: the reason why every operation fails
         self.damaged: dict[int, str] = {}  # damaged blocks that were read, by number
-        self.counts = {"damaged": 0, "commits_forced": 0, "reclaimed": 0}
+        self.counts = {"damaged": 0, "commits_forced": 0, "reclaimed": 0, "parked": 0}
         self.ending: Any = None  # the task for which an unmount waits, and which may wait for a lock
 
     # --- failing -----------------------------------------------------------------------------------------------------
@@ -507,6 +508,8 @@ class Volume:
         if not inode.loaded:
             inode.take(block, self.superblock.blocks)
             inode.checksum = fmt.HEADER.unpack_from(block)[2]
+            if inode.flags & fmt.PARKS:
+                self.report_parked(inode, False)
             if inode.glock.images is not None:
                 for position, content in self.handovers.take_data(inode).items():
                     self.data_of(inode).fill(position, content)
@@ -522,16 +525,22 @@ class Volume:
         except BlockDamaged as error:
             raise self.damage(error, f"inode {extents.inode}") from None
 
+    async def load_ahead(self, extents: ExtentTree, block: int) -> None:
+        """Loads the extents of one block, for a caller that goes on to the neighbouring leaves."""
+        if not extents.is_loaded(block, block + 1):
+            await self.load_extents(extents, block, block + 1)
+            await extents.load_beside(block, self.read_blocks)
+
     async def load_rest(self, extents: ExtentTree, first: int) -> None:
         """Loads the extents from block `first` on, one leaf after the other."""
         while first < END:
             await self.yielder.step(NODE_STEPS)
-            await self.load_extents(extents, first, first + 1)
+            await self.load_ahead(extents, first)
             first = extents.leaf_end(first)
 
     async def last_extent(self, extents: ExtentTree) -> Extent | None:
-        """Returns the last extent, after loading it as `load_extents` does."""
-        await self.load_extents(extents, END, END)
+        """Returns the last extent of the content, after loading it as `load_ahead` does."""
+        await self.load_ahead(extents, END)
         return extents.last
 
     async def walk_to(self, extents: ExtentTree, block: int) -> None:

@@ -204,6 +204,7 @@ class MountCondition(msgspec.Struct, frozen=True, kw_only=True):
     trim: TrimState | None = None  # This is None if it is not known.
     stalled_seconds: float = 0  # For so long, threads that answer its requests have made no progress.
     deletions: PendingDeletions | None = None  # This is None if it is not known.
+    takes_turns: bool = False  # In the last hour its writes to clones have waited for other hosts, as parking is off.
 
     @property
     def shown_state(self) -> str:
@@ -254,6 +255,7 @@ class MountReport(msgspec.Struct, frozen=True):
     trim: TrimState | None = None
     stalled_seconds: float = 0
     deletions: PendingDeletions | None = None
+    takes_turns: bool = False
 
 
 def waiting_condition(guardian: int, waiting: WaitingMount) -> MountCondition:
@@ -318,6 +320,7 @@ class Installation(msgspec.Struct, frozen=True, kw_only=True):
     mtus: dict[int, int] | None = None  # This has the MTU towards the other nodes on each link.
     state_failure: StateFailure | None = None
     uncompiled_prefix: str = ""  # corral is installed there as pure Python, and no operator has accepted that.
+    knows_parking: bool = False  # Its version can mount a filesystem with parked extents.
 
 
 class FileState(StrEnum):

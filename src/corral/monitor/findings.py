@@ -612,6 +612,20 @@ class MappedWritesLost(HealthFinding, frozen=True):
         return NextStep("free space or raise the quota if one is full, and write the files again that the log names")
 
 
+class ClonesTakeTurns(HealthFinding, frozen=True):
+    mount: MountCondition
+
+    def cause(self, site: Site, node: NodeId) -> str:
+        return (
+            f"writes to clones in {self.mount.mountpoint} on {site.node(node)} wait for other hosts that have clones "
+            "of the same file, because parking is off"
+        )
+
+    def next_step(self, site: Site, node: NodeId) -> NextStep:
+        text = f"turn it on, unless you may go back to {Capability.PARKING.lacking}"
+        return site.step(node, text, site.corral(node, "gfs", "enable-parking", self.mount.mountpoint))
+
+
 class DiscardFailure(HealthFinding, frozen=True):
     mount: MountCondition
 

@@ -490,6 +490,8 @@ def _mount(node: NodeId, mount: MountCondition, datastore: str = "", *, node_wai
         yield CheckCode.DIRECT_IO_SLOW, node, findings.DirectLoopOff(mount)
     elif mount.threads_off:
         yield CheckCode.DIRECT_IO_SLOW, node, findings.DirectThreadsOff(mount)
+    if mount.takes_turns:
+        yield CheckCode.CLONES_TAKE_TURNS, node, findings.ClonesTakeTurns(mount)
     if mount.discard_error:
         yield CheckCode.DISCARD_FAILED, node, findings.DiscardFailure(mount)
 

@@ -390,6 +390,7 @@ def _report(
     reporter.lun = LunWatch(world, native.filesystem.volume.device.latencies, device_number(device))
     reporter.last_scrub = native.filesystem.scrubs.last
     reporter.last_trim = native.filesystem.trims.last
+    reporter.takes_turns = native.filesystem.content.sharing.parking.is_missed
     reporter.lost_pages = native.filesystem.content.lost_pages
     volume, recovery = native.filesystem.volume, native.filesystem.recovery
     reporter.marked_damaged, reporter.damaged_journal = lambda: volume.superblock.is_damaged, lambda: recovery.damage

@@ -79,6 +79,7 @@ class MountReporter:
         self.direct_off: Callable[[], str] = str
         self.threads_off: Callable[[], str] = str
         self.marked_damaged: Callable[[], bool] = bool
+        self.takes_turns: Callable[[], bool] = bool
         self.damaged_journal: Callable[[], str] = str
         self.discard_error: Callable[[], str] = str
         self.dead_loops: Callable[[], Iterable[LoopDevice]] = tuple
@@ -130,6 +131,7 @@ class MountReporter:
             lun=None if self.lun is None else self.lun.state(), fullest_quota=self._quota,
             overwritten=self._overwritten, threads_off=self.threads_off(), trim=self._trim,
             deletions=PendingDeletions(*self.deletions()),
+            takes_turns=self.takes_turns(),
         )  # fmt: skip
         return msgspec.to_builtins(report)
 

@@ -20,6 +20,7 @@ from corral.cli.gfs.fsck import dump, fsck, undo_repair
 from corral.cli.gfs.grow import grow
 from corral.cli.gfs.helperoptions import helper_option, namespace_and_type
 from corral.cli.gfs.openers import openers
+from corral.cli.gfs.parking import enable_parking
 from corral.cli.gfs.quota import quota
 from corral.cli.gfs.scrub import scrub
 from corral.cli.gfs.signals import killed_by_ctrl_c
@@ -49,6 +50,7 @@ def gfs() -> None:
 gfs.add_command(check_device)
 gfs.add_command(clone)
 gfs.add_command(diff)
+gfs.add_command(enable_parking)
 gfs.add_command(fsck)
 gfs.add_command(undo_repair)
 gfs.add_command(dump)

@@ -16,7 +16,7 @@ from corral.gfs.cache.kernel.view import KernelView
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.directory import Directory
 from corral.gfs.disk.extent import ExtentOwner, ExtentTree
-from corral.gfs.disk.extentnode import END, Stamp
+from corral.gfs.disk.extentnode import TREE_END, Stamp
 from corral.gfs.disk.format import BlockDamaged
 from corral.gfs.disk.meta import Read
 from corral.gfs.disk.xattrs import XattrChain
@@ -196,7 +196,7 @@ class Inode(ExtentOwner):
         if self.directory is not None:
             await self.directory.load_tables(read)
         elif self.extents is not None:
-            await self.extents.load(0, END, read)
+            await self.extents.load(0, TREE_END, read)
 
     def take(self, block: bytearray, blocks: int) -> None:
         """Takes the content of a block that was just read. `blocks`: the size of the filesystem. Raises BlockDamaged,

@@ -11,7 +11,7 @@ from typing import final
 
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.extentmap import ExtentMap
-from corral.gfs.disk.extentnode import COUNT_MAX, MARK, NUMBER, SHARE, Extent, ExtentNode
+from corral.gfs.disk.extentnode import COUNT_MAX, END, MARK, NUMBER, PARKED, SHARE, TREE_END, Extent, ExtentNode
 from corral.gfs.disk.format import NODE_ITEMS, ROOT_ITEMS
 from corral.gfs.disk.meta import BlockSource, Meta
 from corral.gfs.locking.glock import Glock
@@ -120,7 +120,7 @@ class ExtentTree(Tree):
         return self.root.level + 2
 
     def _note(self, first: int, end: int) -> None:
-        for each in self.watchers:
+        for each in self.watchers if first < END else ():
             each.add(first, end)
 
     def insert(self, blocks: BlockSource, logical: int, physical: int, count: int, written: bool = True) -> None:
@@ -158,7 +158,8 @@ class ExtentTree(Tree):
                 leaf.replace(index - 1, index, [(before[0], before[1], before[2] + count)])
                 return
         leaf.replace(index, index, [extent])
-        self._split(blocks, path, grows=last is not None and logical > last[0])
+        is_last = last is not None and last[0] < logical < END and index + 1 == len(leaf.starts)
+        self._split(blocks, path, grows=is_last)
 
     def convert(self, blocks: BlockSource, first: int, end: int, written: bool) -> None:
         """Makes the blocks [first, end) of one extent written or unwritten, and merges them with their neighbours in
@@ -236,6 +237,18 @@ class ExtentTree(Tree):
         keep = max(0, end - logical)
         self.remove(blocks, logical + keep, logical + count)
         return physical + keep, count - keep
+
+    def absorb(self, blocks: BlockSource, block: int) -> None:
+        """Makes the shared extent of this block a part of the last parked one, which it adjoins on the device. That
+        needs no new node, and frees those that `emptied` names."""
+        logical, physical, count, _ = self.find(block)
+        self.remove(blocks, logical, logical + count)
+        path = self._path(TREE_END)
+        index = path[-1].count - 1
+        first, place, length = path[-1].item(index)
+        assert logical % PARKED - physical == first - PARKED - (place & NUMBER), "GFS-69"
+        before = count if physical < place & NUMBER else 0
+        self._replace(blocks, path, index, index + 1, [(first - before, place - before, length + count)])
 
     def can_join(self, block: int) -> bool:
         """Returns whether the first extent of a leaf, at `block`, continues the last extent of the leaf before."""

@@ -2,14 +2,26 @@
 
 A node is read when a range of the file needs it, and stays in memory while this node has the file. So after a
 hand-over, a block costs one read for each level of the tree. Only loading awaits. Lookups are plain functions, which
-need their range loaded.
+need their range loaded. Parked extents are found only by their own blocks, or by methods that name them.
 """
 
 from bisect import bisect_left, bisect_right
 from typing import Final, final
 
 from corral.gfs.disk import format as fmt
-from corral.gfs.disk.extentnode import COUNT_MAX, END, MARK, NO_STAMP, NUMBER, SHARE, Extent, ExtentNode, Stamp
+from corral.gfs.disk.extentnode import (
+    COUNT_MAX,
+    END,
+    MARK,
+    NO_STAMP,
+    NUMBER,
+    PARKED,
+    SHARE,
+    TREE_END,
+    Extent,
+    ExtentNode,
+    Stamp,
+)
 from corral.gfs.disk.format import BlockDamaged
 from corral.gfs.disk.meta import Read, ReadAll
 from corral.gfs.locking.glock import Glock
@@ -79,7 +91,7 @@ class ExtentMap:
     async def load(self, first: int, end: int, read: Read) -> None:
         """Reads the nodes for the blocks [first, end). The inode's glock is held. Raises BlockDamaged."""
         if self.root.level:
-            await self._load_below(self.root, first, end, END, read)
+            await self._load_below(self.root, first, end, TREE_END, read)
 
     async def _load_below(self, parent: ExtentNode, first: int, end: int, limit: int, read: Read) -> None:
         """`limit` is the end of the blocks for which `parent` is responsible."""
@@ -95,23 +107,45 @@ class ExtentMap:
         so that the others need not wait behind a thousand reads."""
         if not self.root.level or self._loads_beside:
             return
-        path, limit = self._path(block), END
+        path, limit = self._path(block), TREE_END
         for depth in range(1, len(path) - 1):
             limit = _limit_of(path[depth], path[depth - 1], limit)
         parent = path[-2]
         first = parent.index(block) // BESIDE * BESIDE
-        leaves = [leaf for leaf in parent.children[first : first + BESIDE] if not leaf.is_loaded]
+        leaves = {leaf: (parent, limit) for leaf in parent.children[first : first + BESIDE] if not leaf.is_loaded}
         self._loads_beside = True
         try:
-            contents = await read_all([leaf.number for leaf in leaves])
-            for leaf, content in zip(leaves, contents, strict=True):
-                if not leaf.is_loaded:
-                    leaf.load(content, self._blocks)
-                    _check_place(leaf, parent, limit)
-        except (BlockDamaged, OSError):
-            pass
+            await self._load_together(leaves, read_all)
         finally:
             self._loads_beside = False
+
+    async def load_each(self, blocks: list[int], read_all: ReadAll) -> None:
+        """Reads the nodes of all these blocks, level by level. Errors are left as in `load_beside`."""
+        for _ in range(self.root.level):
+            missing: dict[ExtentNode, tuple[ExtentNode, int]] = {}
+            for block in blocks:
+                parent, limit = self.root, TREE_END
+                while parent.level:
+                    node = parent.children[parent.index(block)]
+                    if not node.is_loaded:
+                        missing[node] = parent, limit
+                        break
+                    parent, limit = node, _limit_of(node, parent, limit)
+            if not missing or not await self._load_together(missing, read_all):
+                return
+
+    async def _load_together(self, nodes: dict[ExtentNode, tuple[ExtentNode, int]], read_all: ReadAll) -> bool:
+        """Reads nodes, each of which has its parent and the limit of that. Returns False after an error."""
+        wanted = [node for node in nodes if fmt.SUPERBLOCK_AT < node.number < self._blocks]
+        try:
+            contents = await read_all([node.number for node in wanted])
+            for node, content in zip(wanted, contents, strict=True):
+                if not node.is_loaded:
+                    node.load(content, self._blocks)
+                    _check_place(node, nodes[node][0], nodes[node][1])
+        except (BlockDamaged, OSError):
+            return False
+        return True
 
     async def _load_node(self, node: ExtentNode, parent: ExtentNode, read: Read) -> bool:
         """Returns whether this call has loaded the node."""
@@ -258,7 +292,7 @@ class ExtentMap:
         return False
 
     def _leaf(self, block: int) -> tuple[ExtentNode, int]:
-        node, end = self.root, END
+        node, end = self.root, TREE_END
         while node.level:
             index = node.index(block)
             if index + 1 < len(node.children):
@@ -285,6 +319,12 @@ class ExtentMap:
     def shared(self) -> list[Extent]:
         return [_plain(item) for item in _overlapping(self.root, 0, END) if item[1] & SHARE]
 
+    def parked(self) -> list[Extent]:
+        return [_plain(item) for item in _overlapping(self.root, PARKED, TREE_END)]
+
+    def count_parked(self) -> int:
+        return _count_parked(self.root)
+
     def nodes(self) -> list[ExtentNode]:
         """All nodes below the dinode."""
         out: list[ExtentNode] = []
@@ -300,21 +340,28 @@ class ExtentMap:
 
     @property
     def last(self) -> Extent | None:
-        """The last extent. None if there is none, and also if it is not loaded."""
+        """The last extent of the content. None if there is none, and also if it is not loaded."""
         node = self.root
         while node.children:
-            node = node.children[-1]
-        return _plain(node.item(-1)) if len(node.places) else None
+            node = node.children[bisect_right(node.starts, END, 1) - 1]
+        index = bisect_right(node.starts, END)
+        return _plain(node.item(index - 1)) if index else None
+
+    @property
+    def last_parked(self) -> Extent | None:
+        leaf = self._leaf(TREE_END)[0]
+        return _plain(leaf.item(-1)) if leaf.count and leaf.starts[-1] >= PARKED else None
 
     @property
     def ends_shared(self) -> bool:
         """True if the last extent, which exists and is loaded, is shared."""
-        return bool(self._leaf(END)[0].item(-1)[1] & SHARE)
+        leaf = self._leaf(END)[0]
+        return leaf.sizes[bisect_right(leaf.starts, END) - 1] >> 32 == fmt.SHARED
 
     def last_places(self, first: int) -> list[int]:
         """Returns the physical blocks of the extents in the last leaf that begin at `first` or later, last first."""
         leaf = self._leaf(END)[0]
-        return leaf.places[bisect_right(leaf.starts, first - 1) :].tolist()[::-1]
+        return leaf.places[bisect_right(leaf.starts, first - 1) : bisect_right(leaf.starts, END)].tolist()[::-1]
 
     def last_path(self) -> list[int]:
         """Blocks of the nodes that lead to the last extent."""
@@ -323,6 +370,12 @@ class ExtentMap:
 
 def _eighths_below(node: ExtentNode) -> int:
     return sum(8 + _eighths_below(each) if each.is_loaded else 1 for each in node.children)
+
+
+def _count_parked(node: ExtentNode) -> int:
+    if node.level:
+        return sum([_count_parked(child) for child in node.below(PARKED, TREE_END)])
+    return node.count - bisect_right(node.starts, END)
 
 
 def _plain(item: Extent) -> Extent:

@@ -5,6 +5,8 @@ and a leaf is copied from and to its block without an object for each extent.
 
 An unwritten extent has blocks, but reads as zeros. In an `item`, its physical block has the bit MARK, so it never seems
 to continue a written extent. Likewise a shared extent has the bit SHARE. No method of a tree returns these bits.
+
+A parked extent (ops/parking.py) is a shared one that lies PARKED blocks behind its former place in the file.
 """
 
 import sys
@@ -18,7 +20,9 @@ from corral.gfs.disk.meta import Meta
 from corral.gfs.locking.glock import Glock
 
 COUNT_MAX: Final = (1 << 32) - 1
-END: Final = 1 << 51  # no extent reaches this block of a file, so the range from here on leads to the last extent
+END: Final = 1 << 51  # No size and no content reaches beyond this block, so it leads to the last extent of the content.
+PARKED: Final = 2 * END
+TREE_END: Final = PARKED + END
 MARK: Final = 1 << 60
 SHARE: Final = 1 << 59
 NUMBER: Final = SHARE - 1
@@ -100,7 +104,8 @@ class ExtentNode(Meta):
         for at in range(0, len(words), _WORDS):
             logical, size = words[at], words[at + 2]
             count = size & COUNT_MAX
-            if logical < end or not count or logical + count > END or size > size_max:
+            limit = TREE_END if logical >= PARKED and size >> 32 == fmt.SHARED else END
+            if logical < end or not count or logical + count > limit or size > size_max:
                 raise BlockDamaged(self.number, f"extent {at // _WORDS} is empty, out of order or of an unknown kind")
             if not fmt.SUPERBLOCK_AT < words[at + 1] <= blocks - count:
                 raise BlockDamaged(self.number, "extent lies outside the filesystem")

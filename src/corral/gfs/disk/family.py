@@ -7,7 +7,8 @@ loaded. They journal the nodes that they change, and the caller journals the fam
 
 Invariants:
   GFS-68  The count of a block equals the number of shared extents that have it.
-  GFS-69  Each shared extent consists of whole runs. So runs are never merged, and a removal needs no new node.
+  GFS-69  Each shared extent consists of whole runs, together with the parked extents that continue it. So runs are
+          never merged, and a removal needs no new node.
 """
 
 from bisect import bisect_right

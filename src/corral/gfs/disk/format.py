@@ -94,6 +94,7 @@ PROTECTED: Final = IMMUTABLE | APPEND_ONLY
 NODUMP: Final = 0x80
 NOATIME: Final = 0x100
 QUOTA_TOP: Final = 0x200
+PARKS: Final = 0x400
 ACCESS_ACL: Final = 0x1000
 DEFAULT_ACL: Final = 0x2000
 CAPABLE: Final = 0x4000
@@ -111,9 +112,10 @@ UNWRITTEN: Final = 0x1
 SHARED: Final = 0x2
 
 # Features. A mount refuses unknown INCOMPATIBLE bits, and refuses to write with unknown READ_ONLY_COMPATIBLE bits.
-FEATURES_COMPATIBLE: Final = 0
 DAMAGED: Final = 0x1  # COMPATIBLE: a mount has found damage, and no repair has followed
 LABELED: Final = 0x2  # COMPATIBLE: the device has had the label (label.py)
+MAY_PARK: Final = 0x4  # COMPATIBLE: mounts may set PARKED_EXTENTS without an operator
+FEATURES_COMPATIBLE: Final = MAY_PARK  # mkfs sets these
 FEATURES_READ_ONLY: Final = 0
 FEATURES_INCOMPATIBLE: Final = 0x1  # EXTENTS_EXHASH_CLUSTERS: the format of version 1
 UNDER_REPAIR: Final = 0x2  # INCOMPATIBLE: fsck changes the filesystem, so only fsck may use it
@@ -125,6 +127,7 @@ EXTENDED_ATTRIBUTES: Final = 0x40  # INCOMPATIBLE: dinodes may have a chain of a
 PROTECTED_FILES: Final = 0x80  # INCOMPATIBLE: dinodes may be IMMUTABLE or APPEND_ONLY
 QUOTAS: Final = 0x200  # INCOMPATIBLE: quotas are on, or have been (cache/quota.py)
 CLONES: Final = 0x400  # INCOMPATIBLE: files may share blocks (family.py)
+PARKED_EXTENTS: Final = 0x800  # INCOMPATIBLE: files may have parked extents (ops/parking.py)
 FEATURES_KNOWN: Final = (
     FEATURES_INCOMPATIBLE
     | GROWN
@@ -135,6 +138,7 @@ FEATURES_KNOWN: Final = (
     | PROTECTED_FILES
     | QUOTAS
     | CLONES
+    | PARKED_EXTENTS
 )
 
 

@@ -29,6 +29,7 @@ CLONES: Final = "clones"
 FREEZE: Final = "freeze"
 GLIMPSE: Final = "glimpse"
 GROW: Final = "grow"
+PARKING: Final = "parking"
 PROTECTION: Final = "protection"
 QUOTAS: Final = "quotas"
 RANGES: Final = "ranges"
@@ -43,6 +44,7 @@ SUPPORTED: Final = (
     FREEZE,
     GLIMPSE,
     GROW,
+    PARKING,
     PROTECTION,
     QUOTAS,
     RANGES,

@@ -110,6 +110,30 @@ class Glocks:
             raise OSError(EIO, f"the lock manager refused {name_glock(glock.name)}")
         return True
 
+    async def hold_within(self, glock: Glock, state: int, limit_ns: int) -> bool:
+        """Waits at most so long for the local holders of a cached glock, and returns whether it holds that. So the
+        caller may have glocks that come later in the order."""
+        if self.table.try_hold(glock, state):
+            return True
+        if not self.table.is_cached(glock, state):
+            return False
+        holder = GlockHolder(state, 0, self.world.future())
+        timer = self.world.call_at(self.world.now() + limit_ns, lambda: self._wake(holder))
+        self.table.enqueue(self.world.now(), glock, holder)
+        self.pump()
+        is_held = False
+        try:
+            await holder.future
+            is_held = holder.granted
+        finally:
+            timer.cancel()
+            if holder.granted and not is_held:
+                self.drop(glock, state)
+            elif not is_held:
+                self.table.cancel(self.world.now(), glock, holder)
+                self.pump()
+        return is_held
+
     def fetch(self, glock: Glock, state: int) -> Any:
         """Requests a glock only to have it cached. Returns a future that completes when the glock has been granted and
         dropped again, or None if it is cached already. The glock does not stay held, because a caller that holds some

@@ -26,10 +26,11 @@ from corral.gfs.locking.features import CLONES
 from corral.gfs.locking.glock import EX
 from corral.gfs.ops.content import SIZE_MAX, Content, clear_suidgid
 from corral.gfs.ops.handles import OpenHandle
+from corral.gfs.ops.parking import extents_of
 from corral.gfs.ops.preparation import Exclusion, Preparation
 from corral.gfs.ops.protection import refuse_protected
 from corral.gfs.ops.reading import read_runs
-from corral.gfs.ops.sharing import STEPS, extents_of
+from corral.gfs.ops.sharing import STEPS
 from corral.gfs.space.allocation import HeldGroups
 from corral.gfs.space.creation import Creation
 from corral.gfs.space.families import done
@@ -195,7 +196,7 @@ class Clones:
             logical, physical, count, _ = ours.find(block)
             upto, start, place, length, written = min(end, logical + count), block, 0, END, False
             if block < blocks:
-                await volume.load_extents(theirs, block, block + 1)
+                await volume.load_ahead(theirs, block)
                 start, place, length, written = theirs.find(block)
                 upto = min(upto, blocks)
             alike = min(upto, start + length)
@@ -243,6 +244,7 @@ class Clones:
         reader, writer = self._open_whole(source, target)
         if not reader.inode.write_opens:  # Each step would take the file from a writer on another node.
             return True
+        await self._content.releases.release(reader.inode)  # Otherwise the first hold would stop the guest for that.
         for _ in range(CALL_HOLDS):
             with await self._volume.changes.enter():
                 await self._empty_if_lost(writer)
@@ -281,7 +283,8 @@ class Clones:
         ranges, budget = preparation.ranges, min(HOLD_EXTENTS + CHANGE_EXTENTS * changes, HOLD_EXTENTS_MAX)
         while ranges and budget > 0:
             first, end = ranges[-1]
-            await volume.walk_to(extents, first)
+            await volume.yielder.step()
+            await volume.load_ahead(extents, first)
             if source.grant is not None and not source.grant.is_active:  # That can happen without the glock.
                 await volume.grants.withdraw(source.number)
             grant = source.grant if source.grant is not None and source.grant.is_active else None
@@ -397,7 +400,10 @@ class Clones:
         volume, families, extents = self._volume, self._families, extents_of(source)
         first = at // BLOCK
         await volume.yielder.step(STEPS)
-        await volume.load_extents(extents, first + shift, first + shift + 1)
+        if (source.flags | target.flags) & fmt.PARKS:  # GFS-191
+            await self._content.sharing.release_parked(source)
+            await self._content.sharing.release_parked(target)
+        await volume.load_ahead(extents, first + shift)
         logical, physical, count, written = extents.find(first + shift)
         upto = min(logical + count - shift, (end + BLOCK - 1) // BLOCK)
         if not written:
@@ -406,6 +412,8 @@ class Clones:
         number = physical + first + shift - logical
         family = await self._hold_family(source, target)
         try:
+            if not family.counts.is_loaded(number, number + 1):
+                await families.load_ahead(family, number)
             if not extents.is_shared(first + shift):
                 await self._share(family, source, first + shift, number, upto - first)
             await families.divide(family, number)

@@ -28,6 +28,7 @@ from corral.gfs.ops.handles import Handles
 from corral.gfs.ops.kernel.lostpages import LostPages
 from corral.gfs.ops.protection import refuse_change, refuse_protected
 from corral.gfs.ops.reading import Reading
+from corral.gfs.ops.releases import Releases
 from corral.gfs.ops.sharing import Sharing
 from corral.gfs.ops.thin import Thin
 from corral.gfs.space.allocation import NO_ROOM, Allocation
@@ -104,7 +105,8 @@ class Content:
         self._kernel: Final = volume.kernel
         self._changes: Final = volume.changes
         self.reading: Final = Reading(volume, handles)
-        self.sharing: Final = Sharing(allocation)
+        self.sharing: Final = Sharing(allocation, superblocks)
+        self.releases: Final = Releases(self.sharing)
         self.freeing: Final = Freeing(volume, allocation, self.sharing)
         self.thin: Final = Thin(allocation, self.freeing, superblocks)
         self.lost_pages: Final = LostPages(volume)

@@ -8,6 +8,7 @@ transfer of the former block has ended. No other step, and no other mount, takes
 """
 
 from collections.abc import Callable
+from errno import ENOSPC
 from typing import Final, final
 
 from corral.gfs.cache.grants import BlockRange, Grant
@@ -16,7 +17,8 @@ from corral.gfs.disk.family import Family
 from corral.gfs.disk.format import BLOCK
 from corral.gfs.disk.rgrp import WINDOW
 from corral.gfs.locking.glock import EX
-from corral.gfs.ops.sharing import STEPS, Sharing, extents_of, place_of
+from corral.gfs.ops.parking import extents_of, place_of
+from corral.gfs.ops.sharing import STEPS, Sharing
 from corral.gfs.space.aside import Aside, Wish
 
 UNIT: Final = 16  # A direct write copies aligned units of 64 KiB.
@@ -118,7 +120,10 @@ class Copies:
                 batch: list[Copy] = []
                 failure = None
                 try:
-                    await self._remap_batch(inode, copies, batch)
+                    if await self._sharing.parking.becomes_due(inode):
+                        await self._park_batch(inode, copies, batch)
+                    if not batch:
+                        await self._remap_batch(inode, copies, batch)
                 except OSError as error:
                     failure = error
                 if not batch:
@@ -128,6 +133,42 @@ class Copies:
         finally:
             del self._written[inode.number]
             self._volume.changes.leave()
+
+    async def _park_batch(self, inode: Inode, copies: list[Copy], batch: list[Copy]) -> None:
+        """Remaps copies without the family and moves them to `batch`, up to the first that cannot be parked."""
+        volume = self._volume
+        await volume.throttle()
+        await volume.hold(inode, EX)
+        try:
+            for copy in list(copies):
+                if copy.is_wanted and not await self._park(inode, copy):
+                    break
+                batch.append(copies.pop(0))
+                await volume.yielder.step(STEPS)
+        finally:
+            volume.drop(inode, EX)
+
+    async def _park(self, inode: Inode, copy: Copy) -> bool:
+        """Remaps a whole copy. Returns False if it must wait for the family, because the list or the disk is full."""
+        volume, parking, first, count = self._volume, self._sharing.parking, copy.first, copy.aside.count
+        logical, _, size, _ = extents_of(inode).find(first)
+        is_whole = extents_of(inode).is_shared(first) and first + count <= logical + size
+        if not is_whole or not await parking.has_room(inode, first, first + count):
+            return False
+        await volume.journal.wait_for_room()
+        try:
+            space = await self._allocation.space_for_overwrite(parking.cost(inode, first), inode, copy.aside.place)
+        except OSError as error:
+            if error.errno != ENOSPC:
+                raise
+            return False
+        try:
+            if copy.is_wanted:
+                parking.move(inode, space, (first, space.take_aside(copy.aside, count), count), True)
+                volume.journal.running.flush_first = volume.device.flushes + 1  # GFS-141
+        finally:
+            space.done()
+        return True
 
     async def _remap_batch(self, inode: Inode, copies: list[Copy], batch: list[Copy]) -> None:
         """Moves `copies` to `batch` when it has all locks. While another node has the family, the file stays free, so

@@ -79,9 +79,7 @@ class Differences:
     async def _load_leaf(self, extents: ExtentTree, block: int) -> int:
         """Returns the end of the blocks whose extents are loaded with this one."""
         await self._volume.yielder.step(NODE_STEPS)
-        if not extents.is_loaded(block, block + 1):
-            await self._volume.load_extents(extents, block, block + 1)
-            await extents.load_beside(block, self._volume.read_blocks)
+        await self._volume.load_ahead(extents, block)
         return extents.leaf_end(block)
 
 

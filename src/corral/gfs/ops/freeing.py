@@ -34,17 +34,20 @@ class Freeing:
         if extents is None:
             return
         journal, steps, began, since = self.volume.journal, 0, 0, 0
+        may_have_parked = bool(inode.family) and not end_block
         while True:
             steps += 1
             if pacing is not None and not steps % TURN_STEPS:
                 since = since or self.volume.world.now()
                 await pacing.give_way(inode, self.volume.world.now() - began, since)
                 began = self.volume.world.now()
+            if may_have_parked and (may_have_parked := await self._sharing.drop_parked(inode)):
+                continue
             last = await self.volume.last_extent(extents)
             if last is None or last[0] + last[2] <= end_block:
                 break
             if extents.ends_shared:
-                await self._sharing.release_step(inode, max(end_block, last[0]), last[0] + last[2])
+                await self._sharing.release_step(inode, max(end_block, last[0]), last[0] + last[2], reads_ahead=True)
                 continue
             await journal.wait_for_room()
             numbers = [max(last[1], last[1] + end_block - last[0]), *extents.last_path()]

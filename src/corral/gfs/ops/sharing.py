@@ -2,7 +2,7 @@
 
 The caller holds the file's glock in EX. It has withdrawn the grant (GFS-38), unless the blocks keep their places or it
 has their range alone. Each step changes an extent together with its counts, so a commit may follow any of them. A step
-that raises ENOSPC has changed no content.
+that raises ENOSPC has changed no content. While another node has the family, a step parks the blocks if it can.
 
 Invariants:
   GFS-67  No write goes to a block of a shared extent.
@@ -10,19 +10,21 @@ Invariants:
 """
 
 from contextlib import suppress
+from errno import ENOSPC
 from typing import Final, final
 
 from corral.base.time import SECOND
 from corral.gfs.cache.inode import Inode
-from corral.gfs.disk.extent import ExtentTree
-from corral.gfs.disk.extentnode import END, Extent
+from corral.gfs.disk.extentnode import END, PARKED, Extent
 from corral.gfs.disk.family import Family
-from corral.gfs.disk.format import BLOCK, TRUNCATING
+from corral.gfs.disk.format import BLOCK, PARKS, TRUNCATING
 from corral.gfs.locking.glock import EX, SH
+from corral.gfs.ops.parking import Parking, extents_of, place_of
 from corral.gfs.space.allocation import Allocation, HeldGroups
 from corral.gfs.space.families import Families, done
 from corral.gfs.space.quota.admission import NO_INTENTS
 from corral.gfs.space.quota.tickets import Ticket
+from corral.gfs.space.superblocks import Superblocks
 from corral.gfs.volume import Volume
 
 UNIT: Final = 256  # A write through the cache copies aligned units of 1 MiB.
@@ -36,10 +38,11 @@ STEPS: Final = 4  # A step with a family counts as so many steps of a walk (GFS-
 class Sharing:
     """The blocks in the arguments lie in one loaded, shared extent, unless a method describes them otherwise."""
 
-    def __init__(self, allocation: Allocation) -> None:
+    def __init__(self, allocation: Allocation, superblocks: Superblocks) -> None:
         self.volume: Final[Volume] = allocation.volume
         self.allocation: Final = allocation
         self.families: Final = Families(allocation)
+        self.parking: Final = Parking(self.families, superblocks)
         self._searched: Final[set[int]] = set()  # These files are searched for last references, or have just been.
 
     # --- writing -----------------------------------------------------------------------------------------------------
@@ -93,21 +96,39 @@ class Sharing:
         """Gives new places to a part of the blocks [low, high) that has block `first`, and returns that part. If space
         is short, it is a part of [first, end). It does not wait after the change. If no other extent has block `first`,
         the block keeps its place, and the result is empty."""
+        if self.parking.is_due(inode) and await self.parking.has_room(inode, low, high):
+            try:
+                return await self._move_to_new(None, inode, (low, first, end, high), written)
+            except OSError as error:
+                if error.errno != ENOSPC:  # The file may have the last reference, and then needs no block.
+                    raise
         families, extents = self.families, extents_of(inode)
         logical, physical, _, _ = extents.find(first)
         shift = physical - logical
         family = await families.hold(inode)
-        ticket: Ticket | None = None
         try:
             start, references, length = await families.run_of(family, first + shift)
             if references == 1:
                 await self.take_over(family, inode, first)
                 return first, first
             low, high = max(low, start - shift), min(high, start + length - shift)
-            spare = extents.cost(first, 2)
+            return await self._move_to_new(family, inode, (low, first, end, high), written)
+        finally:
+            families.drop(family)
+
+    async def _move_to_new(
+        self, family: Family | None, inode: Inode, blocks: tuple[int, int, int, int], written: bool
+    ) -> tuple[int, int]:
+        """Does the step of `_replace`, whose four blocks lie in one run. Without the family, it parks them."""
+        low, first, end, high = blocks
+        if family is None:
+            spare = self.parking.cost(inode, first)
+        else:
+            spare = extents_of(inode).cost(first, 2) + family.counts.cost(place_of(inode, first), 2)
+        ticket: Ticket | None = None
+        try:
             if self.volume.has_quotas:  # The new blocks count in place of the old ones, and no limit refuses nodes.
                 ticket = await self.allocation.quotas.admit(inode, 0, NO_INTENTS)
-            spare += family.counts.cost(start, 2)
             goal = inode.goal_data or inode.number
             space = await self.allocation.space_for_run(high - low, spare, goal, None)
             if space is None:
@@ -118,14 +139,16 @@ class Sharing:
                 number, count = own.allocate_unit(min(high - low, space.rgrp.available - spare), inode.goal_data, 0)
                 low = min(first, high - count)
                 inode.goal_data = number + count
-                self.move(family, inode, own, (low, number, count), written)
+                if family is None:
+                    self.parking.move(inode, own, (low, number, count), written)
+                else:
+                    self.move(family, inode, own, (low, number, count), written)
             finally:
                 space.done()
             return low, low + count
         finally:
             if ticket is not None:
                 ticket.end()
-            families.drop(family)
 
     def move(self, family: Family, inode: Inode, space: HeldGroups, extent: Extent, written: bool) -> None:
         """Replaces blocks of one run with several references by this extent, whose blocks the file has just taken."""
@@ -174,9 +197,12 @@ class Sharing:
         logical, physical, count, _ = extents.find(block)
         shift = physical - logical
         references = (await families.run_of(family, block + shift))[1]
+        if references == 1 and inode.flags & PARKS:  # A part of the run may be parked.
+            await families.divide(family, physical)
+            await families.divide(family, physical + count)
         low, high, runs = family.counts.span_alike(block + shift, physical, physical + count)
         if references > 1:
-            return high - shift
+            return min(high - shift, logical + count)
         if family.released_in > journal.durable:
             await journal.commit()  # GFS-70. Another node has committed before it gave the family up.
         await self._divide(family, inode, low - shift)
@@ -255,6 +281,8 @@ class Sharing:
 
     async def punch(self, inode: Inode, first: int, end: int) -> int:
         """Makes a hole of the blocks [first, end), and returns `end`. Raises ENOSPC."""
+        if self.parking.is_due(inode) and await self._punch_by_parking(inode, first, end):
+            return end
         family = await self.families.hold(inode)
         try:
             await self._divide(family, inode, end)
@@ -263,9 +291,33 @@ class Sharing:
         await self.release(inode, first, end)
         return end
 
+    async def _punch_by_parking(self, inode: Inode, first: int, end: int) -> bool:
+        parking = self.parking
+        if extents_of(inode).emptied(first) or not await parking.has_room(inode, first, end):
+            return False
+        await self.volume.journal.wait_for_room()
+        try:
+            space = await self.allocation.space_for_overwrite(parking.cost(inode, first), inode)
+        except OSError as error:
+            if error.errno != ENOSPC:
+                raise
+            return False
+        try:
+            parking.remove(inode, space, first, end)
+        finally:
+            space.done()
+        return True
+
     async def prepare_cut(self, inode: Inode, block: int) -> None:
         """Prepares a truncation at any loaded block, so that it needs no space once it has begun. Raises ENOSPC."""
         extents = extents_of(inode)
+        if block and inode.flags & PARKS:  # A cut to size 0 drops them, as a removal does.
+            try:
+                await self.release_parked(inode)
+            except OSError as error:
+                last = extents.last_parked if error.errno == ENOSPC else None
+                if last is None or last[0] + last[2] > PARKED + block:  # Those before the cut divide none of its runs.
+                    raise
         family = await self.families.hold(inode)
         try:
             if extents.is_shared(block):
@@ -274,25 +326,59 @@ class Sharing:
         finally:
             self.families.drop(family)
 
+    async def release_parked(self, inode: Inode) -> None:
+        """Releases all parked extents of any regular file, the last one first. Raises ENOSPC."""
+        if await self.parking.last(inode) is None:
+            return
+        family = await self.families.hold(inode)
+        try:
+            await self.families.load_around(family, extents_of(inode).parked())
+            while (last := await self.parking.last(inode)) is not None:
+                await self.release_held(family, inode, last[0], last[0] + last[2])
+        finally:
+            self.families.drop(family)
+
+    async def drop_parked(self, inode: Inode) -> bool:
+        """Does one step with the parked extents of a file that gives up all its blocks, and returns False if it has
+        none. The step may take shared content with it, and so needs no space (GFS-69)."""
+        if (last := await self.parking.last(inode)) is None:
+            return False
+        await self.volume.yielder.step(STEPS)
+        family = await self.families.hold(inode)
+        try:
+            if not await self.parking.gather(family, inode, last):
+                await self.release_held(family, inode, last[0], last[0] + last[2])
+        finally:
+            self.families.drop(family)
+        return True
+
     async def release(self, inode: Inode, first: int, end: int) -> None:
         """Makes a hole of the blocks [first, end) at the end of their extent, and frees those that no other extent has.
         Raises ENOSPC only if `first` lies inside a run, and then changes nothing."""
         while end > first:
             end = await self.release_step(inode, first, end)
 
-    async def release_step(self, inode: Inode, first: int, end: int) -> int:
+    async def release_step(self, inode: Inode, first: int, end: int, *, reads_ahead: bool = False) -> int:
         """Does one step of `release`, and returns the end of the rest. One extent can have thousands of runs."""
-        families = self.families
-        logical, physical, _, _ = extents_of(inode).find(first)
-        await self.volume.yielder.step(STEPS)
-        family = await families.hold(inode)
+        family = await self.families.hold(inode)
         try:
-            await families.divide(family, physical + first - logical)
-            await families.divide(family, physical + end - logical)
-            end = await self._release_last(family, inode, first, end)
+            return await self.release_held(family, inode, first, end, reads_ahead=reads_ahead)
         finally:
-            families.drop(family)
-        return end
+            self.families.drop(family)
+
+    async def release_held(
+        self, family: Family, inode: Inode, first: int, end: int, *, reads_ahead: bool = False
+    ) -> int:
+        """Does the same for a caller that holds the family."""
+        families, counts = self.families, family.counts
+        logical, physical, _, _ = extents_of(inode).find(first)
+        shift = physical - logical
+        await self.volume.yielder.step(STEPS)
+        if reads_ahead and not counts.is_loaded(end - 1 + shift, end + shift):
+            await families.load_ahead(family, end - 1 + shift)
+        await families.divide(family, first + shift)
+        await families.divide(family, end + shift)
+        return await self._release_last(family, inode, first, end)
 
     async def _release_last(self, family: Family, inode: Inode, first: int, end: int) -> int:
         """Releases the last runs of the blocks [first, end) in one step, and returns the end of the rest."""
@@ -307,7 +393,9 @@ class Sharing:
             numbers += [start, *counts.emptied(start)]
         space: HeldGroups | None = await families.space_of(numbers, inode)
         try:
-            if inode.data is not None:
+            if first >= PARKED:
+                inode.blocks += end + shift - start  # The file has not counted the blocks that it loses below.
+            elif inode.data is not None:
                 inode.data.cut(start - shift, end)  # GFS-43
             extents.remove(families.for_extents(space), start - shift, end)
             if space is not None and references == 1:
@@ -337,14 +425,3 @@ class Sharing:
             self.volume.touch(inode)
         finally:
             space.done()
-
-
-def place_of(inode: Inode, block: int) -> int:
-    logical, physical, _, _ = extents_of(inode).find(block)
-    return physical + block - logical
-
-
-def extents_of(inode: Inode) -> ExtentTree:
-    extents = inode.extents
-    assert extents is not None
-    return extents

@@ -1,7 +1,7 @@
 """The families of a mount: their glocks, their content in memory, and the files that join and leave them.
 
 A family is held only in EX, by a caller that holds one of its files in EX. Its glock comes after those of inodes, and
-before those of resource groups. Its blocks count for no file.
+before those of resource groups. Its blocks count for no file. Only `hold_without_file` needs no file.
 """
 
 from collections import OrderedDict
@@ -32,6 +32,7 @@ class Families:
         self.allocation: Final = allocation
         self.no_blocks: Final = NoBlocks(allocation.volume)
         self._recent: Final[OrderedDict[int, None]] = OrderedDict()  # formal numbers, the oldest first
+        self._without_file: Final[set[int]] = set()  # These families are held without a file.
 
     # --- holding -----------------------------------------------------------------------------------------------------
 
@@ -41,14 +42,39 @@ class Families:
         if not inode.family_formal or not fmt.SUPERBLOCK_AT < inode.family < volume.superblock.blocks:
             raise self.damage(BlockDamaged(inode.number, "has shared blocks, but names no family"))
         glock = await self._hold_glock(inode.family_formal)
+        family: Family | None = glock.cached
+        return family if family is not None and family.number == inode.family else await self._load(glock, inode)
+
+    async def hold_without_file(self, inode: Inode) -> Family | None:
+        """Does the same for a caller that holds no glock, and waits for that of no inode until the drop. Returns None
+        if the file has left this mount or its family meanwhile, because the family may then have ended."""
+        glock = await self._hold_glock(inode.family_formal)
+        is_sound = fmt.SUPERBLOCK_AT < inode.family < self.volume.superblock.blocks
+        if inode.loaded and inode.family_formal == glock.number and is_sound:
+            self._without_file.add(glock.number)
+            try:
+                return await self._load(glock, inode)
+            except BaseException:
+                self._without_file.discard(glock.number)
+                raise
+        self.volume.locks.drop(glock, EX)
+        return None
+
+    def drop_without_file(self, family: Family) -> None:
+        self._without_file.discard(family.formal)
+        self.drop(family)
+
+    async def _load(self, glock: Glock, inode: Inode) -> Family:
+        """Returns the family of a glock that was just taken. Drops the glock if that fails."""
+        volume, number = self.volume, inode.family
         try:
             family: Family | None = glock.cached
             if family is None:
                 await volume.learn_size()
-                family = Family(inode.family, glock, inode.family_formal)
-                family.take(await volume.read_block(inode.family), volume.superblock.blocks)
+                family = Family(number, glock, glock.number)
+                family.take(await volume.read_block(number), volume.superblock.blocks)
                 glock.cached = family
-            if family.number != inode.family:
+            if family.number != number:
                 raise BlockDamaged(inode.number, f"names another block than the other files of family {family.formal}")
         except BlockDamaged as error:
             volume.locks.drop(glock, EX)
@@ -65,6 +91,20 @@ class Families:
         if granted is not None:
             locks.pump()
             await granted
+
+    def is_here(self, inode: Inode) -> bool:
+        """Returns whether a hold of the file's family would wait for no other node. A family that is held without a
+        file is still on its way here, because its counts are being read."""
+        if inode.family_formal in self._without_file:
+            return False
+        table = self.volume.locks.table
+        glock = table.glocks.get((FAMILY, inode.family_formal))
+        return table.local or (glock is not None and table.is_cached(glock, EX))
+
+    def was_here(self, inode: Inode) -> bool:
+        """Returns whether this mount has held the file's family lately."""
+        glock = self.volume.locks.table.glocks.get((FAMILY, inode.family_formal))
+        return glock is not None and glock.hold_until > 0
 
     def cached(self, inode: Inode) -> Family | None:
         """Returns the family of a file if it is in memory. It is not held."""
@@ -175,14 +215,18 @@ class Families:
         return start, references, length
 
     async def load(self, family: Family, numbers: list[int]) -> None:
-        """Loads the runs of these blocks, several at a time."""
+        """Loads the runs of these blocks, several at a time. An error is left to `find`."""
+        if len(numbers) > 1:
+            await family.counts.load_each(numbers, self.volume.read_blocks)
 
-        async def find(number: int) -> None:
-            await self.find(family, number)
+    async def load_around(self, family: Family, extents: list[Extent]) -> None:
+        """Does the same for both ends of these extents, at which their release divides the runs."""
+        await self.load(family, [at for _, first, count in extents for at in (first, first + count)])
 
-        missing = [number for number in numbers if not family.counts.is_loaded(number, number + 1)]
-        if len(missing) > 1:
-            await self.volume.device.in_parallel(missing, find)
+    async def load_ahead(self, family: Family, number: int) -> None:
+        """Loads the run of a block, for a caller that goes on to most runs of the family."""
+        await self.find(family, number)
+        await family.counts.load_beside(number, self.volume.read_blocks)
 
     async def run_of(self, family: Family, number: int) -> Extent:
         """Does what `find` does, for a block of a shared extent."""

@@ -163,6 +163,24 @@ class FeatureSwitch:
         if not self.is_on and not await self.turn_on():
             raise OSError(EOPNOTSUPP, f"the feature {self._feature} begins when all nodes have been upgraded")
 
+    async def demand(self, *, dry_run: bool) -> bool:
+        """Sets the bit for an operator, also if a node without the feature may return. Returns False if it was set
+        before. Raises EOPNOTSUPP with the nodes whose mounts lack the feature. The caller is as for `turn_on`."""
+        self._volume.changes.under_way += 1
+        return await to_its_end(self._volume.world, self._demand(dry_run), "gfs: switch a feature on")
+
+    async def _demand(self, dry_run: bool) -> bool:
+        try:
+            await self._volume.learn_size()
+            was_on = self.is_on
+            if not was_on:
+                await self._volume.features.require(self._feature)
+                if not dry_run:
+                    await self._publish()
+            return not was_on
+        finally:
+            self._volume.changes.leave()
+
     async def _try(self) -> None:
         volume = self._volume
         try:

@@ -410,6 +410,14 @@ groups:
           summary: A mount of cluster {{ $labels.cluster }} has lost writes to mapped files
           description: "`corral health` on any member has the cause and the next step."
 
+      - alert: CorralClonesTakeTurns
+        expr: cluster:corral_health_check:max{code="CLONES_TAKE_TURNS"} > 0
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: Hosts of cluster {{ $labels.cluster }} take turns when they write to clones
+          description: "`corral health` on any member has the cause and the next step."
+
       - alert: CorralDiscardFailed
         expr: cluster:corral_health_check:max{code="DISCARD_FAILED"} > 0
         for: 10m

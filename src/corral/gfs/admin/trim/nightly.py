@@ -27,8 +27,8 @@ from corral.gfs.admin.trim import record, trial
 from corral.gfs.disk.format import BLOCK
 from corral.gfs.locking.glock import SH
 from corral.gfs.ops.files import FileOperations
+from corral.gfs.ops.parking import extents_of
 from corral.gfs.ops.references import References
-from corral.gfs.ops.sharing import extents_of
 from corral.gfs.space.superblocks import Superblocks, to_its_end
 
 CLAIM: Final = 6 * 3600 * SECOND  # No trim begins for so long after another one was at work.

@@ -58,14 +58,15 @@ class Builder:
         return numbers
 
     async def file(self, number: int, extents: list[Extent]) -> None:
-        """Gives a regular file these extents, whose blocks are claimed."""
+        """Gives a regular file these extents, whose blocks are claimed, and no parked ones."""
         old = await self._begin(number)
         root = ExtentNode(number, Glock(INODE, number), number, 0, is_loaded=True, stamp=old.inode.stamp)
         nodes = await self.tree(root, extents)
         payload = bytearray(fmt.PAYLOAD)
         root.pack_items(payload, 0)
         blocks = 1 + old.attributes + len(nodes) + sum(extent[2] for extent in extents)
-        fields = {"height": root.level, "items": root.count, "blocks": blocks, "flags": old.inode.flags & ~fmt.STUFFED}
+        flags = old.inode.flags & ~(fmt.STUFFED | fmt.PARKS)
+        fields = {"height": root.level, "items": root.count, "blocks": blocks, "flags": flags}
         await self._blocks.edit(number, fields, bytes(payload))
 
     async def directory(self, number: int, row: bytearray) -> None:

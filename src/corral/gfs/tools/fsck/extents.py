@@ -20,7 +20,7 @@ from corral.gfs.tools.fsck.blocks import corrected, number_of, stamp_of
 from corral.gfs.tools.fsck.claims import Range, divide, merged, overlaps
 from corral.gfs.tools.fsck.evidence.history import History
 from corral.gfs.tools.fsck.groups import Groups
-from corral.gfs.tools.fsck.parts import Gap, Parts, items_of, range_of
+from corral.gfs.tools.fsck.parts import Gap, Parts, content_of, items_of, range_of
 from corral.gfs.tools.fsck.scan import Found
 from corral.gfs.tools.fsck.survey import Survey
 
@@ -49,7 +49,7 @@ class Candidate(NamedTuple):
 
     @property
     def blocks(self) -> int:
-        return sum(item[2] for item in self.items)
+        return sum(item[2] for item in content_of(self.items))
 
     @property
     def span(self) -> Range:
@@ -128,10 +128,11 @@ class FoundExtents:
     async def _usable(
         self, items: list[Extent], family: tuple[int, int], *, is_sure: bool, is_current: bool = False
     ) -> tuple[list[Extent], list[Range]]:
-        """Divides extents into those that the file may keep, and the ranges of the file whose blocks it cannot get."""
+        """Divides extents into those that the file may keep, and the ranges of the file whose blocks it cannot get.
+        Parked extents are left out (GFS-190)."""
         kept: list[Extent] = []
         refused: list[Range] = []
-        for logical, physical, count in sorted(items, key=range_of):  # So each bitmap is read once.
+        for logical, physical, count in sorted(content_of(items), key=range_of):  # So each bitmap is read once.
             first = physical & NUMBER
             taken = [(first, first + count)]
             if self._survey.claims.covers(first, count):

@@ -1,7 +1,8 @@
 """Counts the references to shared blocks again, and compares them with the families (GFS-68, GFS-69).
 
 All content of a family follows from the extents of its files. So a repair writes a wrong or damaged one anew, and loses
-nothing.
+nothing. A parked extent has the weakest claim: a file gives up its list if it is built anew, or if something else has
+one of these blocks.
 """
 
 from collections import Counter
@@ -14,7 +15,7 @@ from corral.gfs.disk.family import Family
 from corral.gfs.disk.format import FREE, BlockDamaged
 from corral.gfs.locking.glock import FAMILY, Glock
 from corral.gfs.tools.fsck.build import Builder
-from corral.gfs.tools.fsck.claims import Range, divide, merged
+from corral.gfs.tools.fsck.claims import Range, divide, merged, overlaps
 from corral.gfs.tools.fsck.parts import Tree, range_of
 from corral.gfs.tools.fsck.space import Space
 from corral.gfs.tools.fsck.survey import Survey
@@ -40,6 +41,7 @@ class Families:
         self._stored: Final[dict[Named, Stored]] = {}
         self._files: list[list[int]] = []  # Each list has the files of one family.
         self.contested: Final[list[Range]] = []  # Files of different families have these blocks.
+        self._pinned: Final[list[Range]] = []  # Only parked extents have these blocks.
 
     async def read(self) -> None:
         """Claims the blocks of the families that the entered files name. It may be called again."""
@@ -64,14 +66,23 @@ class Families:
         if tree.gaps or tree.misplaced:
             raise tree.gaps[0].error if tree.gaps else BlockDamaged(number, "has a wrong index entry")
 
-    def _borders(self, files: list[int]) -> Counter[int]:
+    def _borders(self, files: list[int], *, with_parked: bool = True) -> Counter[int]:
         """Returns the change of the reference count at each block where a shared extent of these files begins or
-        ends."""
-        borders: Counter[int] = Counter()
+        ends. A parked extent and the extents that it continues count as one (GFS-69)."""
+        survey = self._survey
+        starts: Counter[int] = Counter()
+        ends: Counter[int] = Counter()
         for number in files:
-            ends = self._survey.members[number].ends
-            borders.update(ends[::2])
-            borders.subtract(ends[1::2])
+            row = survey.members[number].ends
+            starts.update(row[::2])
+            ends.update(row[1::2])
+            if with_parked and (parked := survey.parked.get(number)) is not None:
+                starts.update([first for first, _ in parked.ranges])
+                ends.update([end for _, end in parked.ranges])
+                starts.subtract(parked.seams)
+                ends.subtract(parked.seams)
+        borders = +starts
+        borders.subtract(+ends)
         return borders
 
     def claim_shared(self) -> None:
@@ -82,7 +93,9 @@ class Families:
             by_family.setdefault(member.family if member.family[0] else (0, number), []).append(number)
         self._files = list(by_family.values())
         runs = sorted(
-            (first, first + count, files[0]) for files in self._files for first, _, count in _runs(self._borders(files))
+            (first, first + count, files[0])
+            for files in self._files
+            for first, _, count in _runs(self._borders(files, with_parked=False))
         )
         reached, owner = 0, 0
         for first, end, number in runs:
@@ -94,6 +107,44 @@ class Families:
                 survey.claims.claim(max(first, reached), end - max(first, reached))
                 survey.shared.mark(first, end - first, FREE)
                 reached, owner = end, number
+
+    async def claim_parked(self) -> None:
+        """Claims the blocks that only parked extents have, after `claim_shared`."""
+        survey = self._survey
+        for files in self._files:
+            owners = [number for number in files if number in survey.parked]
+            if not owners:
+                continue
+            own = merged([(first, first + count) for first, _, count in _runs(self._borders(files, with_parked=False))])
+            ranges = merged([each for number in owners for each in survey.parked[number].ranges])
+            foreign: list[Range] = []
+            for first, end in ranges:
+                survey.shared.mark(first, end - first, FREE)
+                for low, high, is_claimed in survey.claims.divide(first, end - first):
+                    if is_claimed:
+                        foreign += [piece[:2] for piece in divide(low, high, own) if not piece[2]]
+                    else:
+                        survey.claims.claim(low, high - low)
+                        self._pinned.append((low, high))
+            foreign = merged(foreign + survey.claims.contested)
+            for number in owners:
+                if any(overlaps(*each, foreign) for each in survey.parked[number].ranges):
+                    message = "it has parked blocks that something else has too, and gives them up"
+                    survey.findings.add("double", number, message, number)
+                    del survey.parked[number]
+                    if number not in survey.files:
+                        survey.files[number] = (await survey.reader.parts(number)).tree.items
+
+    def drop_parked(self) -> None:
+        """Takes the parked extents from the files that are built anew, and frees the blocks that only they had."""
+        survey = self._survey
+        for number in survey.files:
+            survey.parked.pop(number, None)
+        kept = merged([each for parked in survey.parked.values() for each in parked.ranges])
+        for each in self._pinned:
+            for first, end, is_kept in divide(*each, kept):
+                if not is_kept:
+                    survey.claims.mark(first, end - first, FREE)
 
     def unite(self, numbers: list[int]) -> None:
         """Puts those of these files that have a family or shared blocks into one family."""

@@ -7,7 +7,7 @@ from corral.gfs.cache.inode import Inode
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.directory import Directory, Leaf
 from corral.gfs.disk.dirents import Dirents
-from corral.gfs.disk.extentnode import COUNT_MAX, END, NUMBER, Extent, ExtentNode
+from corral.gfs.disk.extentnode import COUNT_MAX, END, NUMBER, PARKED, TREE_END, Extent, ExtentNode
 from corral.gfs.disk.format import BlockDamaged
 from corral.gfs.disk.xattrs import FLAGS, LINK_REST, XattrChain, flags_for
 from corral.gfs.locking.glock import INODE, Glock
@@ -33,6 +33,7 @@ class Tree:
 
     def __init__(self) -> None:
         self.items: list[Extent] = []
+        self.parked: list[Extent] = []  # `Reader.parts` keeps these out of the items, which are content (GFS-190).
         self.nodes: Final[set[int]] = set()
         self.gaps: Final[list[Gap]] = []
         self.misplaced: Final[list[Extent]] = []  # No lookup would find these items, because of the index entries.
@@ -99,6 +100,11 @@ def fill(extents: list[Extent], extent: Extent) -> list[Extent]:
     return added
 
 
+def content_of(items: list[Extent]) -> list[Extent]:
+    """Returns the sorted items of a file without the parked ones."""
+    return items[: bisect_right(items, (END, 0, 0))]
+
+
 def items_of(leaf: ExtentNode) -> list[Extent]:
     if max(leaf.sizes, default=0) <= COUNT_MAX:  # No extent has flags.
         return list(zip(leaf.starts, leaf.places, leaf.sizes, strict=True))
@@ -145,6 +151,9 @@ class Reader:
             for extent in tree.misplaced:
                 fill(tree.items, extent)
             tree.items = [extent for extent in tree.items if self._is_inside(tree, number, extent)]
+            if tree.items and tree.items[-1][0] >= PARKED:
+                content = content_of(tree.items)
+                tree.items, tree.parked = content, tree.items[len(content) :]
             if inode.extents.root.level > 1 and not tree.gaps:
                 tree.hides_leaves = tree.hides_leaves or inode.blocks > parts.blocks
         return parts
@@ -182,7 +191,7 @@ class Reader:
 
     # --- trees -------------------------------------------------------------------------------------------------------
 
-    async def tree(self, tree: Tree, node: ExtentNode, first: int = 0, end: int = END) -> None:
+    async def tree(self, tree: Tree, node: ExtentNode, first: int = 0, end: int = TREE_END) -> None:
         """Adds the items and the nodes below `node` to `tree`. The node should cover the blocks [first, end)."""
         if not node.level:
             items = items_of(node)  # These are sorted, and do not overlap.

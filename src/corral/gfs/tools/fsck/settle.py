@@ -60,6 +60,7 @@ class Settlement:
         restoration = Restoration(survey, system, space, builder)
         await families.read()
         families.claim_shared()
+        await families.claim_parked()
         restoration.keep_places()
         survey.next_formal = max(survey.next_formal, formals.first_unused(survey, system))
         await Owners(survey, groups, families, orphans).examine()
@@ -70,6 +71,7 @@ class Settlement:
         await formals.renumber(survey, orphans)
         await self._links()
         attached = await lostfound.attach(survey, space, builder, orphans) if orphans else 0
+        families.drop_parked()
         for number, extents in sorted(survey.files.items()):
             await builder.file(number, extents)
         for number, names in sorted(survey.directories.items()):

@@ -16,6 +16,7 @@ from corral.gfs.tools.fsck.blocks import Blocks
 from corral.gfs.tools.fsck.claims import Claims, Range, divide, merged
 from corral.gfs.tools.fsck.findings import Findings
 from corral.gfs.tools.fsck.names import Name, name_at, offsets
+from corral.gfs.tools.fsck.parked import Parked
 from corral.gfs.tools.fsck.parts import Parts, Reader
 
 NO_FAMILY: Final = (0, 0)
@@ -76,6 +77,7 @@ class Survey:
         self.directory_count = 0
         self.links: Final[dict[int, int]] = {}  # This has the link count minus the names seen, unless that is 0.
         self.members: Final[dict[int, Member]] = {}
+        self.parked: Final[dict[int, Parked]] = {}
         self.charges: Final[dict[tuple[int, int, int, int], list[int]]] = {}  # See `count`.
         self.missing: Final[list[Missing]] = []
         self.given_up: Final[set[int]] = set()  # The loss of these dinodes has been reported.
@@ -227,6 +229,8 @@ class Survey:
             self.confirm(each, number)
         total = 1 + len(parts.meta) + self.claim_extents(number, parts.tree.items)
         self.note_family(number, parts.family, parts.tree.items)
+        if parts.tree.parked:
+            self._claim_parked(parts)
         if parts.attributes:
             self.allow(fmt.EXTENDED_ATTRIBUTES, f"inode {number} has extended attributes")
         if parts.attributes_lost is not None:
@@ -250,6 +254,21 @@ class Survey:
                 elif parts.tree.nodes:
                     self.guess(number, parts.tree.items)
             await self.blocks.edit(number, {"blocks": total})
+
+    def _claim_parked(self, parts: Parts) -> None:
+        """Claims the parked extents of a file, unless they contradict its other parts."""
+        number, parked = parts.inode.number, Parked(parts)
+        self.allow(fmt.PARKED_EXTENTS, f"inode {number} has parked extents")
+        if parked.contradiction:
+            self.is_suspect = True
+            message = f"{parked.contradiction}; a part of it may be outdated"
+            self.findings.add("possibly old", number, message, number)
+            self.files.setdefault(number, parts.tree.items)
+            if parked.overlaps_content:
+                self.guess(number, parts.tree.items)
+        else:
+            self.claim_extents(number, parts.tree.parked)
+            self.parked[number] = parked
 
     async def _remove_attributes(self, parts: Parts, error: BlockDamaged) -> None:
         inode = parts.inode
