@@ -5,4 +5,5 @@ from tests.support.plants.source import rewrite
 
 
 def a_remap_is_committed_without_a_flush(patch):
-    rewrite(patch, Copies, "_remap_run", "volume.journal.running.flush_first = volume.device.flushes + 1", "pass")
+    for name in ("_remap_run", "_park"):
+        rewrite(patch, Copies, name, "volume.journal.running.flush_first = volume.device.flushes + 1", "pass")

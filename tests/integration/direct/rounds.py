@@ -1,7 +1,7 @@
 """Rounds in which two guests work on images of one family, beside clones and one trouble.
 
 Each round begins with durable images. Afterwards the model judges each read, each clone, the images, and the disks that
-a loss of power could have left during the round.
+a loss of power could have left during the round. Guests on different nodes park their extents.
 """
 
 import errno
@@ -14,14 +14,14 @@ from random import Random
 from typing import NamedTuple
 
 from corral.base.errors import ClusterError
-from corral.fuse.ioctl import cloning, quotas
+from corral.fuse.ioctl import cloning, parking, quotas
 from tests.integration.commands import command
 from tests.integration.direct.guest import Guest
 from tests.integration.direct.lun import recording_lun
 from tests.integration.direct.model import SIZE, History, Violation, now, stamped
 from tests.support.engines.gfs.crash import survey
 from tests.support.real.directio import MIB, PAGE, PUNCH_HOLE, fallocate, opened
-from tests.support.real.stories import cluster_on
+from tests.support.real.stories import cluster_on, parked_on
 
 NODES = (1, 2)
 IMAGES = ("images/a", "images/b")
@@ -46,6 +46,7 @@ class Site:
         self.path("images").mkdir()
         quotas.ask(self.path(""), quotas.QuotaRequest("on"))
         self._limit(0)
+        parking.enable(self.path(""), dry_run=False)
         self.path(IMAGES[0]).write_bytes(stamped(0, SIZE))
         cloning.clone(*(self.path(name, 1) for name in IMAGES))
 
@@ -56,6 +57,7 @@ class Site:
         """Plays one round, with a habit for each guest. `cuts` has the greatest numbers of aimed and of other losses of
         power that it examines. Raises Violation."""
         self._prepare(trouble)
+        parked = self._parked()
         histories = [History(name, self.path(name).read_bytes()) for name in IMAGES]
         hosts, begun = [self.rng.choice(NODES) for _ in IMAGES], now()
         guests = [
@@ -65,6 +67,7 @@ class Site:
         clones = self._run(guests, trouble, hosts[0], requests)
         ended = now()
         self._recover(trouble)
+        self.totals["parked"] += sum(max(0, new - old) for old, new in zip(parked, self._parked(), strict=True))
         for guest, host in zip(guests, hosts, strict=True):
             self._judge(guest, set() if trouble == "kill" and host != hosts[0] else TROUBLES[trouble])
         for name, content in self.kept.items():
@@ -76,6 +79,10 @@ class Site:
         for at, disk in self._crashes(begun, ended, cuts):
             self._judge_crash(at, survey(disk, self.rng.randrange(len(NODES)))[1], histories, clones)
         self.totals.update({"rounds": 1, trouble: 1, "clones": len(clones)})
+
+    def _parked(self):
+        """A new mount counts from 0, so the totals lack the extents of one that was killed."""
+        return [parked_on(self.cluster.layout.node(node).socket) for node in NODES]
 
     def _prepare(self, trouble):
         """Leaves one clone or none, so that blocks have several references or their last one."""

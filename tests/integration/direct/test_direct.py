@@ -43,7 +43,7 @@ def test_no_flush_is_lost_and_no_sector_is_foreign(site):
     site.play((PLAIN, PLAIN), "none", requests=40, cuts=(3, 0))
     site.play((CLUSTERS, WILD), "full", requests=40, cuts=(0, 1))
     site.play((WILD, CLUSTERS), "kill", requests=40, cuts=(1, 1))
-    assert all(site.totals[each] for each in ("clones", "failed requests", "new mounts"))
+    assert all(site.totals[each] for each in ("clones", "failed requests", "new mounts", "parked"))
     assert site.totals["aimed crashes"] + site.totals["other crashes"]
 
 

@@ -27,7 +27,9 @@ def test_power_fails_before_every_flush() -> None:
 
 @pytest.mark.slow
 def test_nodes_clone_the_same_files_to_and_from_each_other() -> None:
-    assert harness.run(1, mount_clones.calm_clones).result["operations"] > 20
+    result = harness.run(1, mount_clones.calm_clones).result
+    assert result["operations"] > 20
+    assert result["parked"]
 
 
 @pytest.mark.slow

@@ -17,6 +17,8 @@ from corral.gfs.disk import extent
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.acl import ACCESS
 from corral.gfs.disk.extentnode import ExtentNode
+from corral.gfs.ops.releases import Releases
+from corral.gfs.space.families import Families
 from corral.gfs.tools import mkfs
 from tests.support.gfs.acls import acl_of
 from tests.support.gfs.mounted import ME, O_RDONLY, O_WRONLY, Mounted
@@ -25,13 +27,14 @@ from tests.support.gfs.world import BLOCK, MemoryDisk, World
 SUPERUSER = Caller(0, 0, 1)
 SECRET = b"content of a user"  # Every file has this text.
 BLOCKS = 4096
+PARKED = 1 << 52
 STORED = sorted(Path(__file__).parents[2].glob("released/*/cluster.tar.xz"))
 
 
 @dataclass
 class File:
     """`needs` has the blocks without which it cannot come back whole. `data` is a part of them. `index` has
-    its other extent nodes."""
+    its other extent nodes, also those with only parked extents."""
 
     content: bytes
     paths: list[str] = field(default_factory=list)
@@ -39,6 +42,7 @@ class File:
     data: set[int] = field(default_factory=set)
     index: set[int] = field(default_factory=set)
     family: int = 0
+    parked: int = 0
 
 
 @dataclass
@@ -256,6 +260,23 @@ class Life:
         self.texts_of(path).update(self.texts_of(source))
         self.files.append(path)
 
+    def diverge(self) -> None:
+        """A guest changes a new clone. Sometimes its template goes, so that only parked extents have some blocks."""
+        self.write(source := self.name(), self.text(BLOCK), 26 * BLOCK)
+        self.write(source, self.text(24 * BLOCK))
+        share(self.m, source, path := self.name())
+        self.texts_of(path).update(self.texts_of(source))
+        self.files.append(path)
+        for block in self.rng.sample(range(24), self.rng.randrange(1, 8)):
+            fallocate(self.m, path, block, 1, FALLOC_PUNCH_HOLE | FALLOC_KEEP_SIZE)
+            if self.rng.random() < 0.7:
+                self.write(path, self.text(BLOCK), block * BLOCK)
+        self.m.sync()
+        if self.rng.random() < 0.3:
+            self.m.rm(source)
+        else:
+            self.files.append(source)
+
     def live(self, steps: int) -> None:
         self.small()
         for _ in range(steps):
@@ -294,7 +315,17 @@ def _run_guests(m: Mounted, rng: Random, life: Life, upgrade: int, *, is_release
             m.sync()
 
 
-def aged(seed: int, *, has_guests: bool = False, rewrites: bool = False) -> Aged:
+@contextmanager
+def _parking(m: Mounted, life: Life) -> Iterator[None]:
+    """Each family seems to be on another node, and nothing releases the parked extents but a clone or a cut."""
+    m.run(m.fs.enable_parking())
+    life.steps = [life.diverge] * 4 + [life.trim, life.change, life.remove, life.large]
+    with patch.object(Families, "is_here", lambda *_: False), patch.object(Releases, "_plan", lambda *_: None):
+        m.remount()
+        yield
+
+
+def aged(seed: int, *, has_guests: bool = False, rewrites: bool = False, parks: bool = False) -> Aged:
     """The trees of extents have small nodes, so that they have several levels. Some seeds write as the released
     versions do: no formal number in the extent nodes, and up to 0.2.0 no fsid."""
     rng = Random(seed)
@@ -326,6 +357,9 @@ def aged(seed: int, *, has_guests: bool = False, rewrites: bool = False) -> Aged
         if rewrites:
             life.steps = [life.rewrite, life.rewrite, life.sparse, life.large, life.remove]
             life.live(12)
+        if parks and isfunction(Families.is_here):
+            version.enter_context(_parking(m, life))
+            life.live(8)
         if rng.random() < 0.3:
             fill(m, "ballast")
         m.sync()
@@ -395,19 +429,23 @@ def _head(image: bytes, number: int) -> dict:
     return fmt.DINODE_HEAD.read(image, number * BLOCK + fmt.HEADER_SIZE)
 
 
-def _extents(image: bytes, number: int) -> tuple[set[int], set[int], set[int]]:
-    """Returns the lowest nodes of a file, its written blocks, and its other nodes."""
-    head, leaves, data, upper = _head(image, number), set(), set(), set()
+def _extents(image: bytes, number: int) -> tuple[set[int], set[int], set[int], int]:
+    """Returns the lowest nodes of a file's content, its written blocks, its other nodes, and the number of its parked
+    extents."""
+    head, leaves, data, upper, parked = _head(image, number), set(), set(), set(), 0
     waiting = [] if head["flags"] & fmt.STUFFED else [(number * BLOCK + 256, head["height"], head["items"])]
     while waiting:
         at, level, items = waiting.pop()
-        for _, block, count, flags in (unpack_from("<QQII", image, at + 24 * index) for index in range(items)):
+        for logical, block, count, flags in (unpack_from("<QQII", image, at + 24 * index) for index in range(items)):
             if level:
-                (leaves if level == 1 else upper).add(block)
+                has_content = level == 1 and unpack_from("<Q", image, block * BLOCK + 64)[0] < PARKED
+                (leaves if has_content else upper).add(block)
                 waiting.append((block * BLOCK + 64, *unpack_from("<HH", image, block * BLOCK + 32)))
+            elif logical >= PARKED:
+                parked += 1
             elif flags != fmt.UNWRITTEN:
                 data.update(range(block, block + count))
-    return leaves, data, upper
+    return leaves, data, upper, parked
 
 
 def owned(image: bytes, number: int) -> set[int] | None:
@@ -428,7 +466,7 @@ def mapping(image: bytes, node: int) -> dict[int, int]:
     level, items = unpack_from("<HH", image, node * BLOCK + 32)
     found = {}
     for logical, block, count, flags in (unpack_from("<QQII", image, node * BLOCK + 64 + 24 * i) for i in range(items)):
-        if not level and flags != fmt.UNWRITTEN:
+        if not level and flags != fmt.UNWRITTEN and logical < PARKED:
             found.update({logical + index: block + index for index in range(count)})
         elif level and fmt.HEADER.unpack_from(image, block * BLOCK)[1] == fmt.EXTENT_NODE:
             found.update(mapping(image, block) if unpack_from("<H", image, block * BLOCK + 32)[0] < level else {})
@@ -442,7 +480,7 @@ def _model(image: bytes, root: int, found: dict[str, tuple[int, bytes | None]]) 
         if content is not None:
             file = model.files.setdefault(number, File(content, family=head["family_formal"]))
             file.paths.append(path)
-            leaves, file.data, file.index = _extents(image, number)
+            leaves, file.data, file.index, file.parked = _extents(image, number)
             file.needs = {number, *leaves, *file.data, *[head["xattr"]] * S_ISLNK(head["mode"])} - {0}
             continue
         areas = {number: (256, head["items"])}

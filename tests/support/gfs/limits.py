@@ -13,7 +13,7 @@ from corral.gfs.cache import data, dirtylimit, inodetable
 from corral.gfs.disk import device, extent
 from corral.gfs.disk import format as fmt
 from corral.gfs.journal import journal, ordered, slices
-from corral.gfs.ops import prefetch
+from corral.gfs.ops import parking, prefetch, releases
 from corral.gfs.space import allocation
 
 CHOICES: tuple[tuple[Any, str, tuple[int, ...]], ...] = (
@@ -34,6 +34,12 @@ CHOICES: tuple[tuple[Any, str, tuple[int, ...]], ...] = (
     (device, "POOLED_RUN", (1, device.POOLED_RUN)),
     (slices, "PLACES", (1, 2, slices.PLACES)),
     (slices, "QUICK", (slices.QUICK, 0)),
+    (fmt, "FEATURES_COMPATIBLE", (fmt.MAY_PARK, fmt.MAY_PARK, fmt.MAY_PARK, 0)),
+    (parking, "PARKED_MAX", (3, 12, parking.PARKED_MAX)),
+    (releases, "DELAY", (30, 1000, releases.DELAY)),
+    (releases, "HOLD_STEPS", (1, releases.HOLD_STEPS)),
+    (releases, "PATIENCE", (5, 300)),
+    (releases, "MISSES", (1, releases.MISSES)),
 )
 
 

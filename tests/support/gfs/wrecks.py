@@ -128,7 +128,8 @@ class Wreck:
     def hit_image(self) -> None:
         """Damages the metadata of a file with data, and sometimes the header of its group too."""
         rng = self.rng
-        number, file = rng.choice([each for each in self.old.model.files.items() if each[1].data])
+        files = [each for each in self.old.model.files.items() if each[1].data]
+        number, file = rng.choice(files + [each for each in files if each[1].parked] * 8)
         self.damage(
             rng.choice(["lost write", "zeros"]), rng.choice([number, rng.choice(sorted(file.needs - file.data))])
         )
@@ -531,26 +532,29 @@ def has_rewrites(disk_seed: int) -> bool:
 def disk_of(seed: int) -> Aged:
     if seed % 20 == 19:
         return stored(STORED[seed // 20 % len(STORED)], seed)
-    return aged(seed, has_guests=seed % 3 != 1, rewrites=has_rewrites(seed))
+    return aged(seed, has_guests=seed % 3 != 1, rewrites=has_rewrites(seed), parks=seed % 11 in (6, 7, 9))
 
 
-def run(seed: int, wrecks: int = 10) -> None:
+def run(seed: int, wrecks: int = 10) -> int:
+    """Returns the number of parked extents on the disk."""
     old = disk_of(seed)
     for index in range(wrecks):
         hunt(old, seed * 1000 + index)
+    return sum(file.parked for file in old.model.files.values())
 
 
 def main() -> int:
-    end, failures = time.monotonic() + float(sys.argv[1]), 0
+    end, failures, parked = time.monotonic() + float(sys.argv[1]), 0, 0
     first = seed = int(sys.argv[2]) if sys.argv[2:] else SystemRandom().randrange(1 << 30)
     while time.monotonic() < end:
         try:
-            run(seed)
+            parked += run(seed)
         except Exception:
             failures += 1
             print(f"seed {seed} has failed:\n{traceback.format_exc(-4)}", flush=True)
         seed += 1
     print(f"{10 * (seed - first)} damaged disks of the seeds {first} to {seed - 1}, {failures} failures")
+    print(f"the {seed - first} disks had {parked} parked extents")
     return int(failures > 0)
 
 

@@ -6,6 +6,8 @@ Every page of a common file has the content of its place, or is a hole. Only a p
 
   GFS-67  a write to a private clone shows in no other file
   GFS-71  a clone has what its source had, also from a mapping, and also where the kernel had cached a hole
+
+All nodes use the same families, so a private clone often parks its extents. fsck judges these in the end (GFS-190).
 """
 
 import errno
@@ -13,7 +15,7 @@ import os
 from collections.abc import Callable, Coroutine
 from typing import Any
 
-from corral.api.gfs import CLONE_MIN
+from corral.api.gfs import CLONE_MIN, FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE
 from corral.base.time import MILLISECOND
 from tests.simulator.kernel import PAGE
 from tests.simulator.openfiles import OpenFile
@@ -35,7 +37,7 @@ class Cloner(Application):
     think_ns = 150 * MILLISECOND
 
     def work(self) -> list[Callable[[], Coroutine[Any, Any, None]]]:
-        return [self.fill, self.exchange, self.diverge]
+        return [self.fill, self.exchange, self.diverge, self.run_guest]
 
     async def clone(self, source: OpenFile, target: OpenFile) -> int:
         try:
@@ -99,6 +101,29 @@ class Cloner(Application):
         for file in (common, first, second):
             await calls.close(file)
 
+    async def run_guest(self) -> None:
+        """Changes a private clone page by page, while other nodes take its family."""
+        calls, rng = self.calls, self.world.rng
+        common = await calls.open(rng.choice(COMMON), RDWR)
+        image = await calls.open(f"/first{self.number}", RDWR | os.O_TRUNC)
+        if await self.clone(common, image) == SIZE:
+            pages = {place: await calls.pread(image, PAGE, place) for place in PLACES}
+            for place in rng.sample(PLACES, 3):
+                await self.world.sleep_until(self.world.now() + rng.randrange(self.think_ns))
+                pages[place] = rng.choice([b"g" * PAGE, bytes(PAGE)])
+                if any(pages[place]):
+                    await rng.choice([calls.pwrite, calls.map_write])(image, pages[place], place)
+                else:
+                    await calls.fallocate(image, place, PAGE, FALLOC_PUNCH_HOLE | FALLOC_KEEP_SIZE)
+                await calls.fsync(image)
+                await self.check(common, place)
+            self.kernel.drop_caches()
+            if pages != {place: await calls.pread(image, PAGE, place) for place in PLACES}:
+                raise Violation(f"GFS-190 {self.name} does not read what it has written to a clone")
+            self.done()
+        for file in (common, image):
+            await calls.close(file)
+
 
 class CloneCluster(MountCluster):
     busy = 0.2
@@ -108,10 +133,18 @@ class CloneCluster(MountCluster):
         return (Cloner,)
 
 
-async def clones(sim: Simulation, *, faults: bool = True) -> dict[str, int]:
+async def clones(sim: Simulation, *, faults: bool = True, **options: int) -> dict[str, int]:
     """Files that all nodes clone to and from each other."""
-    return await shared(sim, faults=faults, kind=CloneCluster)
+    counts = []
+
+    class Counted(CloneCluster):
+        def opened(self, filesystem: Any) -> Any:
+            counts.append(filesystem.volume.counts)
+            return filesystem
+
+    result = await shared(sim, faults=faults, kind=Counted, **options)
+    return result | {"parked": sum(each["parked"] for each in counts)}
 
 
 async def calm_clones(sim: Simulation) -> dict[str, int]:
-    return await shared(sim, faults=False, quiet_seconds=0, kind=CloneCluster)
+    return await clones(sim, faults=False, quiet_seconds=0)

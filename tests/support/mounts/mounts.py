@@ -58,6 +58,10 @@ class MountCluster(FileCluster):
     busy = 0.0  # share of requests whose caller runs on late
     contended = "/lines"  # the file that bystanders use
 
+    def opened(self, filesystem: Any) -> Any:
+        """Returns the filesystem of a new mount, which a subclass may keep."""
+        return filesystem
+
     @property
     def applications(self) -> tuple[type["Application"], ...]:
         """A process of each runs on every mount."""
@@ -81,7 +85,7 @@ class MountCluster(FileCluster):
 
             async def serve() -> None:
                 try:
-                    kernel.attach(await member.open(kernel))
+                    kernel.attach(self.opened(await member.open(kernel)))
                 except ClusterError as error:  # its disk has failed; the mount is started again
                     if not withdrawn.done():
                         withdrawn.set_result(str(error))

@@ -8,9 +8,11 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+from corral.asking import answer_to
 from corral.base.errors import ClusterError
 from corral.config.schema import ClusterConfig
 from corral.config.text import write
+from corral.ipc.answers import FIGURES
 from corral.localcluster.cluster import LocalCluster, ask
 from corral.localcluster.demo import worker
 from corral.localcluster.demo.applications import Writers
@@ -34,6 +36,12 @@ def until(condition: Callable[[], Any], what: str, seconds: float = TIMEOUT) -> 
             return found
         assert time.monotonic() < end, f"waited {seconds:g} s for {what}"
         time.sleep(min(max(0.05, 4 * (time.monotonic() - began)), 1))
+
+
+def parked_on(socket: Path | str) -> int:
+    """Returns the number of extents that the present mounts of a node have parked."""
+    parts = [part for each in answer_to(FIGURES, str(socket)) for part in (each.figures or {}).values()]
+    return sum(part.get("parked", 0) for part in parts)
 
 
 def give_up(directory: Path) -> None:

@@ -227,6 +227,7 @@ tests:
       - {series: 'corral_health_check{job="corral",instance="a",code="KERNEL_LACKS_LOCK",severity="warning"}', values: 0x10 1x70}
       - {series: 'corral_health_check{job="corral",instance="a",code="CHANGES_LOST",severity="warning"}', values: 0x10 1x70}
       - {series: 'corral_health_check{job="corral",instance="a",code="MAPPED_WRITES_LOST",severity="warning"}', values: 0x10 1x70}
+      - {series: 'corral_health_check{job="corral",instance="a",code="CLONES_TAKE_TURNS",severity="warning"}', values: 0x10 1x70}
       - {series: 'corral_health_check{job="corral",instance="a",code="DISCARD_FAILED",severity="warning"}', values: 0x10 1x70}
       - {series: 'corral_health_check{job="corral",instance="a",code="TRIM_FAILED",severity="warning"}', values: 0x10 1x70}
       - {series: 'corral_health_check{job="corral",instance="a",code="PATH_LOST",severity="warning"}', values: 0x10 1x70}
@@ -555,6 +556,14 @@ tests:
           - exp_labels: {severity: ticket, cluster: home, code: MAPPED_WRITES_LOST}
             exp_annotations:
               summary: A mount of cluster home has lost writes to mapped files
+              description: *health
+      - {eval_time: 11m, alertname: CorralClonesTakeTurns}
+      - eval_time: 75m
+        alertname: CorralClonesTakeTurns
+        exp_alerts:
+          - exp_labels: {severity: ticket, cluster: home, code: CLONES_TAKE_TURNS}
+            exp_annotations:
+              summary: Hosts of cluster home take turns when they write to clones
               description: *health
       - {eval_time: 11m, alertname: CorralDiscardFailed}
       - eval_time: 75m

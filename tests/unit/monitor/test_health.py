@@ -247,6 +247,7 @@ FAULTS = [
     ("DIRECT_IO_SLOW", mounted(direct_off="there is no memory", in_fstab=True), 2, "mount /srv/data"),
     ("CHANGES_LOST", mounted(lost_changes=ChangeLoss(NOW, 3)), 2, "corral gfs ack /srv/data"),
     ("MAPPED_WRITES_LOST", mounted(lost_pages=PageLoss(1, "/array (inode 7)", "Disk quota exceeded")), 2, ""),
+    ("CLONES_TAKE_TURNS", mounted(takes_turns=True), 2, "corral gfs enable-parking /srv/data"),
     ("DISCARD_FAILED", mounted(discard_error="the host is full"), 2, "corral gfs trim /srv/data"),
     ("PATH_LOST", mounted(lun=LunState(paths=2, working_paths=1)), 2, "corral gfs check-device /dev/sdb"),
     ("GUEST_DOWN", with_guest("failed", why="it has crashed"), None, "corral guest start -- " + shell_word("it's <b>")),

@@ -390,6 +390,10 @@ def newest_overtakes(base, log, cut, rng):
     return after_power_loss(durable, [entry for entry in log[flushed:cut] if entry[0] == "write"], rng)
 
 
+def parked_in(cluster):
+    return sum(node.filesystem.volume.counts["parked"] for node in cluster.nodes)
+
+
 def run(seed, steps=12, cuts=CUTS, story=None):
     """Raises ViolationError with the seed and the cut. With `cuts` None, the power fails before every flush."""
     with (
@@ -418,4 +422,5 @@ def run(seed, steps=12, cuts=CUTS, story=None):
         "operations": play.operations,
         "clones": play.clones,
         "refused": play.refused,
+        "parked": parked_in(cluster),
     }

@@ -23,7 +23,7 @@ from corral.api.gfs import FALLOC_KEEP_SIZE, O_DIRECT, O_RDONLY, O_RDWR, ROOT, C
 from corral.fuse import protocol as p
 from corral.gfs.ops import copies
 from tests.support.engines.direct_pump import PASSED_ON, SimulatedPump
-from tests.support.engines.gfs.clones import newest_overtakes
+from tests.support.engines.gfs.clones import newest_overtakes, parked_in
 from tests.support.engines.gfs.crash import SECTOR, ViolationError, before_flush, forget_removed, power_lost, survey
 from tests.support.engines.gfs.direct import OTHER, PUNCH, ZERO, Change
 from tests.support.engines.gfs.nodes import ME, NODES, cluster_of, sleep
@@ -401,4 +401,10 @@ def run(seed, steps=16, cuts=CUTS, story=None):
         for cut in chosen:
             with power_lost(seed, log, cut, story):
                 play.check_after_cut(cut, survey(newest_overtakes(base, log, cut, rng), rng.randrange(NODES))[1])
-    return {"seed": seed, "cuts": len(chosen), "operations": play.admitted, "refused": play.refused}
+    return {
+        "seed": seed,
+        "cuts": len(chosen),
+        "operations": play.admitted,
+        "refused": play.refused,
+        "parked": parked_in(cluster),
+    }

@@ -39,7 +39,7 @@ def repair(m: Mounted, **options) -> check.Report:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (4, 8, 13, 33, 1015))])
+@pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (4, 6, 8, 13, 33, 1015))])
 def test_random_damage(seed: int) -> None:
     wrecks.run(seed)
 
@@ -355,7 +355,7 @@ def test_a_superblock_is_rebuilt_from_the_groups(lost: int) -> None:
     assert b"content" * 1000 in files_in(m)
     new = m.volume.superblock
     assert (new.fsid, new.blocks, new.made_blocks, new.table) == (old.fsid, old.blocks, old.made_blocks, "c:n")
-    assert lost > 17 or new.marked(fmt.LABELED) == old
+    assert lost > 17 or new.marked(fmt.LABELED | fmt.MAY_PARK) == old
 
 
 @pytest.mark.parametrize("bitmaps", [1, 4])
@@ -368,7 +368,7 @@ def test_the_header_of_the_short_last_group_is_enough_to_rebuild_a_superblock(bi
         m.ruin(number)
     assert repair(m, choice=Choice(table="c:n")).repaired
     assert files_in(m) == {b"content" * 1000}
-    assert m.volume.superblock.marked(fmt.LABELED) == old
+    assert m.volume.superblock.marked(fmt.LABELED | fmt.MAY_PARK) == old
 
 
 def test_the_operator_chooses_between_the_superblocks_of_two_filesystems() -> None:

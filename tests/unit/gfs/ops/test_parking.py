@@ -1,0 +1,429 @@
+"""Parked extents on one mount whose families seem to be elsewhere: what they count for, and how they end."""
+
+from contextlib import suppress
+from errno import EDQUOT, EIO, ENOSPC
+from io import BytesIO
+from random import Random
+
+import pytest
+
+from corral.api.gfs import FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, FALLOC_ZERO_RANGE, O_DIRECT, O_RDWR
+from corral.base.time import SECOND
+from corral.fuse import protocol as p
+from corral.gfs.cache.grants import Grant
+from corral.gfs.disk import extent
+from corral.gfs.disk import format as fmt
+from corral.gfs.disk.extentnode import END, PARKED
+from corral.gfs.disk.format import BLOCK
+from corral.gfs.ops import parking
+from corral.gfs.ops.clones import Clones
+from corral.gfs.ops.parking import Parking
+from corral.gfs.ops.releases import FULL_DELAY
+from corral.gfs.ops.sharing import Sharing
+from corral.gfs.space.families import Families
+from corral.gfs.tools import dump
+from corral.gfs.tools.fsck import check as fsck
+from corral.gfs.tools.fsck import extents as found_extents
+from corral.gfs.tools.fsck import verify
+from corral.gfs.tools.fsck.families import Families as CheckedFamilies
+from corral.gfs.volume import VolumeOptions
+from tests.support.engines.direct_pump import SimulatedPump
+from tests.support.engines.direct_threads import TwinThreads
+from tests.support.engines.gfs.clones import newest_overtakes, overlaid
+from tests.support.engines.gfs.crash import survey
+from tests.support.engines.gfs.scrubs import found, scrub
+from tests.support.gfs.aged import contents, fallocate
+from tests.support.gfs.clones import CONTENT, MIB, clone, clone_whole, fill_disk, free, inode_of, twins
+from tests.support.gfs.mounted import ME, O_RDONLY, fails
+from tests.support.gfs.quotas import check_counted
+from tests.support.plants import source
+from tests.support.plants.beside import caught_by
+
+pytestmark = pytest.mark.interpreted
+
+UNIT = 16 * BLOCK
+PUNCH = FALLOC_PUNCH_HOLE | FALLOC_KEEP_SIZE
+
+
+@pytest.fixture(autouse=True)
+def elsewhere(monkeypatch):
+    monkeypatch.setattr(Families, "is_here", lambda *_: False)
+
+
+@pytest.fixture
+def small_nodes(monkeypatch):
+    monkeypatch.setattr(extent, "ROOT_ITEMS", 4)
+    monkeypatch.setattr(extent, "NODE_ITEMS", 4)
+
+
+def enabled():
+    m = twins()
+    assert m.run(m.fs.enable_parking())
+    return m
+
+
+def write(m, path, units, content=CONTENT):
+    """Writes a block into each of these units of 64 KiB directly, and returns the new content."""
+    _, handle = m.open(path, O_RDWR | O_DIRECT)
+    try:
+        for unit in units:
+            m.put(handle, unit * UNIT, b"x" * BLOCK)
+            content = overlaid(content, unit * UNIT, b"x" * BLOCK)
+    finally:
+        m.close(handle)
+    return content
+
+
+def parked(m, path):
+    """Returns the first block in the file and the length of each parked extent."""
+    inode = inode_of(m, path)
+    m.run(m.volume.load_extents(inode.extents, PARKED, PARKED + END))
+    return [(logical - PARKED, count) for logical, _, count in inode.extents.parked()]
+
+
+def findings(m):
+    m.sync()
+    return [finding.message for finding in m.check().findings if finding.code != "journal"]
+
+
+def cut_off(m):
+    """Leaves a disk without a mount that has the parked extents in their places."""
+    m.fs.content.releases._passes.clear()
+    m.run(m.fs.destroy())
+
+
+def test_each_kind_of_change_parks_and_a_second_later_the_space_returns():
+    m = enabled()
+    family, blocks = m.fs.content.sharing.families.cached(inode_of(m, "b")), m.stat("b").blocks
+    runs = family.counts.extents()
+    content = write(m, "b", [1, 2, 5])
+    m.write("b", b"y", MIB)
+    fallocate(m, "b", 100, 4, FALLOC_ZERO_RANGE)
+    assert m.stat("b").blocks == blocks, "GFS-190"
+    fallocate(m, "b", 120, 3, PUNCH)
+    content = overlaid(overlaid(content, MIB, b"y"), 100 * BLOCK, bytes(4 * BLOCK))
+    content = overlaid(content, 120 * BLOCK, bytes(3 * BLOCK))
+    assert parked(m, "b") == [(16, 32), (80, 16), (100, 4), (120, 3), (256, 256)]
+    assert family.counts.extents() == runs
+    assert (m.read("a"), m.read("b"), m.stat("b").blocks) == (CONTENT, content, blocks - 3 * 8), "GFS-190"
+    assert findings(m) == []
+    assert found(m.run(scrub(m.fs))) == []
+    m.rm("a")
+    before = free(m)
+    m.run(m.world.sleep_until(m.world.now() + SECOND + 1))
+    assert (parked(m, "b"), inode_of(m, "b").flags & fmt.PARKS) == ([], 0)
+    assert (free(m) - before, m.read("b")) == (32 + 16 + 4 + 3 + 256, content)
+    m.unmount_clean()
+
+
+@caught_by("GFS-190", test_each_kind_of_change_parks_and_a_second_later_the_space_returns)
+def test_plant_parked_blocks_count_for_the_file(monkeypatch):
+    source.rewrite(monkeypatch, Parking, "_park", "inode.blocks -= count", "pass")
+
+
+def test_a_full_list_is_released_at_once_and_a_write_beyond_it_takes_the_family(monkeypatch):
+    monkeypatch.setattr(parking, "PARKED_MAX", 4)
+    m = enabled()
+    content = write(m, "b", [1, 3])
+    m.run(m.world.sleep_until(m.world.now() + 1))
+    assert parked(m, "b") == []
+    m.volume.report_parked = lambda *_: None
+    content = write(m, "b", range(5, 20, 2), content)
+    assert (len(parked(m, "b")), m.read("b")) == (4, content), "GFS-191"
+    assert findings(m) == []
+
+
+@caught_by("GFS-191", test_a_full_list_is_released_at_once_and_a_write_beyond_it_takes_the_family)
+def test_plant_the_list_has_no_bound(monkeypatch):
+    source.rewrite(monkeypatch, Parking, "has_room", "< PARKED_MAX", "< 1 << 20")
+
+
+def test_a_clone_and_a_difference_see_only_the_content():
+    m = enabled()
+    content = write(m, "b", [1, 5])
+    handles = [m.open(name, O_RDONLY)[1] for name in "ab"]
+    ranges = m.run(m.fs.difference(*handles, 0)).ranges
+    assert ranges == [(UNIT, UNIT, True), (5 * UNIT, UNIT, True), (2 * MIB, 4, True)], "GFS-190"
+    assert m.run(m.fs.exclusive_bytes(handles[1], 0)) == (2 * UNIT, 0), "GFS-190"
+    assert clone_whole(m, "b", "c") == len(content)
+    assert (findings(m), parked(m, "b"), parked(m, "c")) == ([], [], []), "GFS-191"
+    fallocate(m, "c", 10, 300, PUNCH)
+    assert clone(m, "a", "c", 128 * BLOCK, 10 * BLOCK) == 300 * BLOCK
+    assert findings(m) == [], "GFS-191"
+    assert m.read("c") == overlaid(content, 10 * BLOCK, CONTENT[128 * BLOCK : 428 * BLOCK])
+
+
+@caught_by("GFS-191", test_a_clone_and_a_difference_see_only_the_content)
+def test_plant_a_clone_leaves_the_list(monkeypatch):
+    source.rewrite(monkeypatch, Clones, "_step", "& fmt.PARKS", "& 0")
+
+
+def test_the_direct_threads_get_no_parked_extent(monkeypatch):
+    def publish(threads, file, first, end, *rest):
+        published.append((first, end, rest[1][-1]))
+        right(threads, file, first, end, *rest)
+
+    published, right = [], TwinThreads.publish
+    monkeypatch.setattr(TwinThreads, "publish", publish)
+    m = enabled()
+    write(m, "b", [1])
+    pump, (_, handle) = SimulatedPump(m.world, m.fs, threads=True), m.open("b", O_RDWR | O_DIRECT)
+    m.get(handle, 0, BLOCK)
+    for _ in range(2):
+        m.run(pump.call(p.READ, handle, MIB, BLOCK))
+    assert set(published) == {(0, len(CONTENT) // BLOCK, PARKED + 16)}, (
+        "GFS-190"
+    )  # They take only this range of a leaf.
+
+
+@caught_by("GFS-190", test_the_direct_threads_get_no_parked_extent)
+def test_plant_the_threads_get_a_whole_leaf(monkeypatch):
+    monkeypatch.setattr(Grant, "alike_around", lambda _self, _block, first, end: (first, end, True))
+
+
+@pytest.mark.parametrize("size", [0, UNIT + BLOCK, 4 * UNIT, 3 * MIB])
+def test_a_truncation_leaves_no_piece_of_a_run_behind_the_end(size, small_nodes):
+    m = enabled()
+    content = write(m, "b", [1, 3, 9])
+    m.truncate("b", size)
+    assert size > len(content) or not inode_of(m, "b").flags & fmt.PARKS
+    assert (m.read("a"), m.read("b"), findings(m)) == (CONTENT, content[:size].ljust(size, b"\0"), [])
+
+
+def twice_and_full():
+    """Returns a full disk whose file b has parked parts of two references to the same runs."""
+    m = enabled()
+    clone(m, "a", "b", 0, 3 * MIB)
+    for name in "cde":
+        m.touch(name)
+        clone(m, "a", name, 0, 0, MIB + "cde".index(name) * 100 * BLOCK)
+    write(m, "b", [9, 1, 3, 2, 20, 31, 48, 49, 51, 60, 70])
+    fill_disk(m)
+    return m
+
+
+def test_a_full_disk_lets_a_file_with_parked_extents_be_removed(small_nodes):
+    m = twice_and_full()
+    family = m.fs.content.sharing.families.cached(inode_of(m, "b"))
+    with fails(ENOSPC):
+        m.truncate("b", MIB // 2)
+    with fails(ENOSPC):
+        write(m, "b", [12])
+    assert (m.stat("b").size, len(parked(m, "b")) > 5) == (3 * MIB + len(CONTENT), True)
+    borders = [run[::2] for run in family.counts.extents()]
+    m.rm("b")
+    assert (m.volume.counts["reclaimed"], m.volume.counts.get("reclaim_failed")) == (1, None), "GFS-69"
+    assert [run[::2] for run in family.counts.extents()] == borders, "GFS-69"
+    assert m.read("a") == CONTENT
+    m.unmount_clean()
+
+
+@caught_by("GFS-69", test_a_full_disk_lets_a_file_with_parked_extents_be_removed)
+def test_plant_a_removal_drops_the_pieces_one_by_one(monkeypatch):
+    source.rewrite(monkeypatch, Parking, "gather", "start < border", "False")
+
+
+def test_a_release_on_a_full_disk_goes_on_when_there_is_space(small_nodes):
+    m = twice_and_full()
+    content = m.read("b")
+    m.run(m.fs.content.releases.release_all())
+    assert (parked(m, "b") != [], findings(m)) == (True, [])
+    m.truncate("ballast", 0)
+    m.run(m.world.sleep_until(m.world.now() + FULL_DELAY + SECOND))
+    assert (parked(m, "b"), m.read("b")) == ([], content)
+
+
+def test_a_failed_reservation_returns_its_blocks_beside_parked_extents():
+    m = enabled()
+    write(m, "b", [1])
+    m.run(m.fs.switch_quotas(on=True))
+    before = free(m)
+    m.run(m.fs.set_quota("user", ME.uid, m.run(m.fs.get_quota("user", ME.uid)).used_bytes + MIB, 0))
+    m.fs.allocation.quotas.require = lambda *_: m.world.sleep_until(0)  # Another file takes the room meanwhile.
+    with fails(EDQUOT):
+        fallocate(m, "b", 1000, 600, FALLOC_KEEP_SIZE)
+    assert (before - free(m) < 3, parked(m, "b"), findings(m)) == (True, [(16, 16)], [])
+
+
+def test_a_file_parks_at_the_limit_of_its_quota(small_nodes):
+    m = enabled()
+    m.run(m.fs.switch_quotas(on=True))
+    used = m.run(m.fs.get_quota("user", ME.uid)).used_bytes
+    m.run(m.fs.set_quota("user", ME.uid, used, 0))
+    content = write(m, "b", range(1, 16, 2))
+    m.write("b", b"y", MIB)
+    nodes = len(inode_of(m, "b").extents.nodes())
+    assert (len(parked(m, "b")), m.run(m.fs.get_quota("user", ME.uid)).used_bytes) == (8, used + nodes * BLOCK)
+    m.run(check_counted(m.fs))
+    m.run(m.fs.content.releases.release_all())
+    m.run(check_counted(m.fs))
+    assert (parked(m, "b"), m.read("b")) == ([], overlaid(content, MIB, b"y"))
+    m.unmount_clean()
+
+
+def test_the_last_file_takes_over_only_its_part_of_a_run():
+    m = enabled()
+    content = write(m, "b", [2])
+    m.rm("a")
+    place = inode_of(m, "b").extents.find(0)[1]
+    content = write(m, "b", [1], content)
+    assert (inode_of(m, "b").extents.find(16)[:2], parked(m, "b")) == ((0, place), [(32, 16)])
+    assert (findings(m), m.read("b")) == ([], content), "GFS-68"
+
+
+@caught_by("GFS-68", test_the_last_file_takes_over_only_its_part_of_a_run)
+def test_plant_a_parked_piece_is_taken_over(monkeypatch):
+    source.rewrite(monkeypatch, Sharing, "_take_span", "inode.flags & PARKS", "False")
+
+
+def test_the_next_mount_that_may_write_releases_the_list_and_so_does_an_unmount():
+    m = enabled()
+    content = write(m, "b", [1, 3])
+    m.sync()
+    m.world.abandon()
+    for options, left in ((VolumeOptions(read_only=True), 2), (None, 0)):
+        m.mount(options=options)
+        assert m.read("b") == content
+        m.run(m.world.sleep_until(m.world.now() + 2 * SECOND))
+        assert len(parked(m, "b")) == left
+        write(m, "b", [] if left else [5])
+        m.unmount_clean()
+    m.mount()
+    assert parked(m, "b") == []
+
+
+@pytest.mark.slow
+def test_power_fails_at_each_write_of_a_parking_a_release_and_a_removal(small_nodes):
+    m, rng = enabled(), Random(1)
+    m.remount()
+    base, log, versions = bytearray(m.disk.content), [], [(0, CONTENT)]
+    m.disk.log = log
+    for unit in (1, 9, 3, 0, 20, 22):
+        content = write(m, "b", [unit], versions[-1][1])
+        m.run(m.volume.journal.commit())
+        versions.append((len(log), content))
+        if unit == 3:
+            m.rm("a")
+            m.sync()
+            m.fs.content.sharing.families.known_references = lambda *_: 0
+            m.run(m.fs.content.releases.release_all())
+    assert (m.volume.counts["parked"], len(parked(m, "b"))) == (6, 3)
+    step = m.volume.yielder.step
+    m.volume.yielder.step = lambda *_: m.volume.journal.commit()
+    m.rm("b")
+    m.volume.yielder.step = step
+    for cut in range(len(log) + 1):
+        files = survey(newest_overtakes(base, log, cut, rng), 0)[1]  # Its fsck also finds each leaked block.
+        flushed = sum(at <= cut for at, _ in versions) - 1
+        allowed = [content for _, content in versions[flushed : flushed + 2]] + [None] * (cut > versions[-1][0])
+        assert files.get(b"/b") in allowed, "GFS-141"
+        assert files.get(b"/a", CONTENT) == CONTENT
+
+
+# --- check and repair ------------------------------------------------------------------------------------------------
+
+
+def test_fsck_accepts_a_border_inside_a_run_only_beside_a_parked_extent():
+    m = enabled()
+    write(m, "b", [1])
+    assert findings(m) == []
+    inode = inode_of(m, "b")
+    inode.extents.divide(m.fs.content.thin.no_blocks, 200)
+    m.volume.touch(inode)
+    assert any("its runs differ" in each for each in findings(m)), "GFS-69"
+
+
+@caught_by("GFS-69", test_fsck_accepts_a_border_inside_a_run_only_beside_a_parked_extent)
+def test_plant_fsck_ignores_all_borders_of_a_family_that_parks(monkeypatch):
+    source.rewrite(
+        monkeypatch,
+        CheckedFamilies,
+        "_borders",
+        "return borders",
+        "return Counter({at: by for at, by in borders.items() if by})",
+    )
+
+
+def test_a_dump_has_the_parked_extents(small_nodes):
+    m, out = enabled(), BytesIO()
+    write(m, "b", [1, 3, 5])
+    cut_off(m)
+    m.run(dump.dump(verify.Means(m.world, fsck.silent, BytesIO, lambda *_: False), m.disk, out, keeps_names=False))
+    report = m.run(fsck.check(m.world, dump.DumpDisk(BytesIO(out.getvalue()), BytesIO())))
+    assert (report.findings, report.blocks_used) == ([], m.check().blocks_used)
+
+
+def repair_after_loss(lost):
+    m = enabled()
+    content = write(m, "b", range(1, 16, 2))
+    m.rm("a")
+    inode = inode_of(m, "b")
+    leaves = [node for node in inode.extents.nodes() if not node.level]
+    assert leaves[-1].starts[0] >= PARKED
+    cut_off(m)
+    m.ruin({"dinode": inode.number, "index": inode.extents.root.children[-1].number, "list": leaves[-1].number}[lost])
+    report = m.check(repair=True)
+    assert (report.repaired, [each for each in report.findings if each.lost], m.check().findings) == (True, [], [])
+    m.mount()
+    ((path, (_, repaired)),) = [each for each in contents(m).items() if each[1][1] is not None]
+    assert m.stat(path).size <= len(content) + BLOCK, "GFS-190"
+    assert (repaired[: len(content)], parked(m, path)) == (content, []), "GFS-190"
+    m.rm(path)
+    m.unmount_clean()
+
+
+@pytest.mark.parametrize("lost", ["index", "list"])
+def test_a_repair_builds_a_file_without_its_parked_extents(lost, small_nodes):
+    repair_after_loss(lost)
+
+
+def test_a_repair_takes_no_size_from_parked_extents(small_nodes):
+    repair_after_loss("dinode")
+
+
+@caught_by("GFS-190", test_a_repair_takes_no_size_from_parked_extents)
+def test_plant_a_repair_takes_parked_extents_for_content(monkeypatch):
+    monkeypatch.setattr(found_extents, "content_of", lambda items: items)
+
+
+@pytest.mark.parametrize("damage", ["flag", "overlap", "foreign", "own"])
+def test_fsck_finds_a_wrong_list_and_keeps_all_content(damage):
+    m = enabled()
+    m.write("c", CONTENT[:UNIT])
+    content, inode, blocks = write(m, "b", [1]), inode_of(m, "b"), m.fs.content.thin.no_blocks
+    if damage == "flag":
+        inode.flags &= ~fmt.PARKS
+    elif damage == "overlap":
+        inode.extents.insert_shared(blocks, PARKED + 40, inode.extents.find(0)[1] + 40, 1)
+    elif damage == "foreign":
+        inode.extents.insert_shared(blocks, PARKED + 600, inode_of(m, "c").extents.find(0)[1], 1)
+    else:
+        inode.extents.insert(blocks, PARKED + 600, inode_of(m, "c").extents.find(0)[1], 1)
+    m.volume.touch(inode)
+    cut_off(m)
+    report = m.check(repair=True)
+    assert (report.found > 0, report.repaired, m.check().findings) == (True, True, [])
+    m.mount()
+    files = {path: data for path, (_, data) in contents(m).items() if data is not None}
+    assert (files.pop("/a"), files.pop("/c")) == (CONTENT, CONTENT[:UNIT])
+    assert damage == "own" or list(files.values()) == [content]  # Such an item makes its whole block damaged.
+    m.unmount_clean()
+
+
+def test_damaged_counts_leave_the_list_and_the_file_usable():
+    m = enabled()
+    number = inode_of(m, "b").family
+    m.run(m.fs.destroy())
+    m.ruin(number)
+    m.mount()
+    content = write(m, "b", [1])
+    m.run(m.fs.content.releases.release_all())
+    assert (parked(m, "b"), number in m.volume.damaged) == ([(16, 16)], True)
+    with fails(EIO):
+        m.truncate("b", MIB)
+    with suppress(OSError):
+        m.run(m.fs.destroy())
+    assert m.check(repair=True).repaired
+    m.mount()
+    assert (m.read("b"), parked(m, "b")) == (content, [(16, 16)])
+    m.unmount_clean()
