@@ -107,6 +107,11 @@ def test_plant_any_filesystem_begins_to_park(monkeypatch):
     source.rewrite(monkeypatch, Parking, "_note_wait", "volume.superblock.compatible & fmt.MAY_PARK", "True")
 
 
+async def is_space_to_come(cluster):
+    volume = cluster.mounted[1].volume
+    return await cluster.on(1, volume.deletions.hurry(volume.world.now() + SECOND))
+
+
 def test_the_list_follows_a_guest_and_its_release_stops_no_write():
     async def body(cluster):
         await with_clones(cluster)
@@ -119,6 +124,7 @@ def test_the_list_follows_a_guest_and_its_release_stops_no_write():
         inode = await write(cluster, 3, b"2", 3)
         await cluster.sleep(2 * SECOND)
         assert (inode.glock.holders, len(inode.extents.parked())) == (0, 2), "GFS-193"
+        assert await is_space_to_come(cluster), "GFS-186"
         begun = cluster.sim.now
         await write(cluster, 3, b"2", 5)
         assert cluster.sim.now - begun < 500 * MILLISECOND, "GFS-193"
@@ -129,6 +135,7 @@ def test_the_list_follows_a_guest_and_its_release_stops_no_write():
         await cluster.on(1, drop())
         await cluster.sleep(SECOND)
         assert (inode.glock.state, inode.extents.parked(), inode.flags & fmt.PARKS) == (EX, [], 0)
+        assert not await is_space_to_come(cluster), "GFS-187"
 
     run(body)
 

@@ -1,10 +1,11 @@
-"""The long deletions of a mount, and the lock by which other mounts find them and hurry them.
+"""The long deletions and the parked extents of a mount, and the lock by which other mounts find them and hurry them.
 
-A mount holds the lock in PR while it has such a deletion. A mount that lacks space requests it in CW without waiting.
+A mount holds the lock in PR while it has such work. A mount that lacks space requests it in CW without waiting.
 If that is refused, space may still come, and every holder has got a blocking callback. Such requests do not conflict
-with each other. The lock protects no block, so it is no glock. Earlier versions do not hold it.
+with each other. The lock protects no block, so it is no glock.
 """
 
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final, final
 
@@ -25,6 +26,8 @@ class Deletions:
 
     def __init__(self, world: World, lockspace: Lockspace | None) -> None:
         self.is_hurried = False
+        self.hurry_releases: Callable[[], None] = lambda: None  # See ops/releases.py.
+        self._has_releases = False
         self._world: Final = world
         self._lockspace: Final = lockspace
         self._files: Final[dict[int, Inode]] = {}
@@ -44,7 +47,12 @@ class Deletions:
         inode = self._files.get(number)
         if inode is not None and formal in (0, inode.formal):
             del self._files[number]
+            self.is_hurried &= bool(self._files)
             self._show()
+
+    def note_releases(self, *, are_due: bool) -> None:
+        self._has_releases = are_due
+        self._show()
 
     def pending(self) -> tuple[int, int]:
         """Returns the number of files and their remaining bytes. A block that another file shares will stay in use."""
@@ -52,16 +60,16 @@ class Deletions:
 
     @property
     def _has_work(self) -> bool:
-        return bool(self._files)
+        return bool(self._files) or self._has_releases
 
     def _hurry_here(self) -> None:
         """Speeds up all work of this mount that frees space, for a write on this node or on another one."""
-        self.is_hurried = self._has_work
+        self.is_hurried = bool(self._files)
+        self.hurry_releases()
 
     def _show(self) -> None:
         """Requests or releases the lock, so that it is held while there is work."""
         if not self._has_work:
-            self.is_hurried = False
             if self._handle:
                 self._unlock(self._handle)
                 self._handle, self._is_requested = 0, False

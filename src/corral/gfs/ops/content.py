@@ -7,6 +7,7 @@ While a file is open for writing here, with O_WRONLY as well as with O_RDWR, its
 invalidation never has to wait for a page whose write waits for this node to get the glock back (see `Notifier`).
 """
 
+from contextlib import suppress
 from errno import EFBIG, EINVAL, EIO, EISDIR, ENOBUFS, ENOSPC, ENXIO
 from typing import Any, Final, final
 
@@ -290,6 +291,8 @@ class Content:
                 if not write.keeps_turn:
                     write.waits_in, write.failure = shortage, failure
                     break
+                with suppress(OSError):  # The task that would release these extents waits for the glock.
+                    await self.sharing.release_parked(write.inode)
                 await shortage.pause()
         if not written:
             raise failure

@@ -1,7 +1,8 @@
 """Releases parked extents in the background, so that many of them share one hand-over of their family.
 
 The mount that has a file releases its extents, a moment after it has parked one or has read a dinode with the flag
-PARKS. So the list follows a guest to another host, and is found again after a crash.
+PARKS. So the list follows a guest to another host, and is found again after a crash. A write that lacks space on any
+node begins the release at once (GFS-186).
 
 Invariant GFS-193: a release keeps no write from its file while it waits for the family, unless it has missed the file
 in MISSES turns of the family.
@@ -52,7 +53,9 @@ class Releases:
         self._volume: Final = sharing.volume
         self._families: Final = sharing.families
         self._passes: Final[dict[Inode, Pass]] = {}
+        self._due: Final[dict[Inode, None]] = {}  # These files have a pass, which does not wait for FULL_DELAY.
         self._volume.report_parked = self._plan
+        self._volume.deletions.hurry_releases = self._hurry
 
     async def release_all(self) -> None:
         """Releases the parked extents of all files of this mount now. It does nothing during a freeze, and leaves the
@@ -76,6 +79,10 @@ class Releases:
             task.add_done_callback(lambda _task: None if ended.done() else ended.set_result(None))
             await ended
 
+    def _hurry(self) -> None:
+        for inode in self._due:
+            self._begin(inode)
+
     def _plan(self, inode: Inode, is_urgent: bool) -> None:
         self._plan_after(inode, DELAY)
         if is_urgent and inode in self._passes:
@@ -86,6 +93,9 @@ class Releases:
         if inode not in self._passes and not volume.options.read_only and not volume.refuses():
             timer = volume.world.call_at(volume.world.now() + delay_ns, lambda: self._begin(inode))
             self._passes[inode] = Pass(inode, timer)
+            if delay_ns == DELAY:
+                self._due[inode] = None
+                volume.deletions.note_releases(are_due=True)
 
     def _begin(self, inode: Inode) -> None:
         work = self._passes[inode]
@@ -104,13 +114,14 @@ class Releases:
                         await self._release_in_turn(work)
                     misses = misses + 1 if work.holds == holds else 0
         except OSError as error:
-            if error.errno != ENOSPC:
-                return  # The next parked extent or the next read of the dinode begins another pass.
-            delay_ns = FULL_DELAY
+            # After another error, the next parked extent or the next read of the dinode begins another pass.
+            delay_ns = FULL_DELAY if error.errno == ENOSPC else 0
         finally:
             del self._passes[inode]
-        if inode.loaded and inode.flags & PARKS:
+            self._due.pop(inode, None)
+        if delay_ns and inode.loaded and inode.flags & PARKS:
             self._plan_after(inode, delay_ns)
+        volume.deletions.note_releases(are_due=bool(self._due))
 
     async def _release_in_order(self, work: Pass, *, waits: bool) -> None:
         """Holds the file and loads its list. It goes on if the family is in memory, or if it `waits` for that."""

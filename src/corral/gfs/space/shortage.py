@@ -4,8 +4,8 @@ A write fails only in an attempt that began after it had found no deletion, beca
 blocks and the question.
 
 Invariants:
-  GFS-186  A write, a truncation or a fallocate that lacks space ends the rests of the deletions on all mounts, and gets
-           the space that they free within PATIENCE.
+  GFS-186  A write, a truncation or a fallocate that lacks space hurries the deletions and the releases of parked
+           extents on all mounts, and gets the space that they free within PATIENCE.
   GFS-187  It waits only while a deletion is pending, for at most PATIENCE, and without glocks. Only an append and the
            write of a mapped page keep the glock of their file, because nothing may overtake them.
 """

@@ -4,6 +4,7 @@ from contextlib import suppress
 from errno import EDQUOT, EIO, ENOSPC
 from io import BytesIO
 from random import Random
+from unittest import mock
 
 import pytest
 
@@ -18,7 +19,7 @@ from corral.gfs.disk.format import BLOCK
 from corral.gfs.ops import parking
 from corral.gfs.ops.clones import Clones
 from corral.gfs.ops.parking import Parking
-from corral.gfs.ops.releases import FULL_DELAY
+from corral.gfs.ops.releases import FULL_DELAY, Releases
 from corral.gfs.ops.sharing import Sharing
 from corral.gfs.space.families import Families
 from corral.gfs.tools import dump
@@ -89,6 +90,7 @@ def findings(m):
 def cut_off(m):
     """Leaves a disk without a mount that has the parked extents in their places."""
     m.fs.content.releases._passes.clear()
+    m.fs.content.releases._due.clear()
     m.run(m.fs.destroy())
 
 
@@ -190,6 +192,11 @@ def test_a_truncation_leaves_no_piece_of_a_run_behind_the_end(size, small_nodes)
     assert (m.read("a"), m.read("b"), findings(m)) == (CONTENT, content[:size].ljust(size, b"\0"), [])
 
 
+def fill_and_keep_parked(m):
+    with mock.patch.object(m.volume.deletions, "hurry", mock.AsyncMock(return_value=False)):
+        fill_disk(m)
+
+
 def twice_and_full():
     """Returns a full disk whose file b has parked parts of two references to the same runs."""
     m = enabled()
@@ -198,7 +205,7 @@ def twice_and_full():
         m.touch(name)
         clone(m, "a", name, 0, 0, MIB + "cde".index(name) * 100 * BLOCK)
     write(m, "b", [9, 1, 3, 2, 20, 31, 48, 49, 51, 60, 70])
-    fill_disk(m)
+    fill_and_keep_parked(m)
     return m
 
 
@@ -228,9 +235,29 @@ def test_a_release_on_a_full_disk_goes_on_when_there_is_space(small_nodes):
     content = m.read("b")
     m.run(m.fs.content.releases.release_all())
     assert (parked(m, "b") != [], findings(m)) == (True, [])
+    assert not m.run(m.volume.deletions.hurry(m.world.now())), "GFS-187"
     m.truncate("ballast", 0)
     m.run(m.world.sleep_until(m.world.now() + FULL_DELAY + SECOND))
     assert (parked(m, "b"), m.read("b")) == ([], content)
+
+
+@pytest.mark.parametrize(("path", "append"), [("c", False), ("b", False), ("b", True)])
+def test_a_write_that_lacks_space_gets_that_of_parked_extents_at_once(path, append):
+    m = enabled()
+    m.touch("c")
+    write(m, "b", range(0, 16, 2))
+    m.rm("a")
+    fill_and_keep_parked(m)
+    assert parked(m, "b")
+    began, (ino, handle) = m.world.now(), m.open(path, O_RDWR)
+    options = {"append": append, "from_cache": False, "kill_suidgid": False}
+    assert m.run(m.fs.write(ino, handle, len(CONTENT), b"n" * UNIT, **options)) == UNIT, "GFS-186"
+    assert m.world.now() - began < SECOND // 10, "GFS-186"
+
+
+@caught_by("GFS-186", lambda: test_a_write_that_lacks_space_gets_that_of_parked_extents_at_once("c", False))
+def test_plant_no_release_is_hurried(monkeypatch):
+    monkeypatch.setattr(Releases, "_hurry", lambda _: None)
 
 
 def test_a_failed_reservation_returns_its_blocks_beside_parked_extents():

@@ -40,9 +40,9 @@ class Site:
         self.one, self.two = (node.filesystem for node in self.cluster.nodes)
         self.run(self._fill(left))
 
-        async def slowly(*arguments, release=Sharing.release_step):
+        async def slowly(*arguments, release=Sharing.release_step, **options):
             await world.sleep_until(world.now() + step_ns)
-            return await release(*arguments)
+            return await release(*arguments, **options)
 
         async def stays_roomy(_pacing):
             """The totals of a mount lag behind the writes of other nodes."""
