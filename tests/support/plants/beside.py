@@ -34,6 +34,7 @@ def caught_by(invariant: str, check: Test) -> Callable[[Plant], Test]:
         @pytest.mark.slow
         @pytest.mark.plant
         @pytest.mark.interpreted
+        @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")  # The bug ends a simulation at any step.
         def test(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
             plant(monkeypatch)
             fixtures = {name: request.getfixturevalue(name) for name in inspect.signature(check).parameters}
