@@ -54,7 +54,7 @@ def test_plant_the_threads_flush_in_place_of_a_commit(monkeypatch):
     rewrite(monkeypatch, grants.Grant, "require_commit", "self.table.update(self)", "pass")
 
 
-@caught_by("GFS-39", lambda: play_more_seeds(first=94))
+@caught_by("GFS-39", lambda: play_more_seeds(first=61))
 def test_plant_a_grant_leaves_blocks_in_the_cache(monkeypatch):
     allow = Direct._allow_writes
 
