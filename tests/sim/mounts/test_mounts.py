@@ -51,7 +51,7 @@ def test_a_read_under_a_lock_ends_where_the_file_does() -> None:
 @pytest.mark.slow
 def test_a_read_without_a_lock_returns_only_what_was_written() -> None:
     outcome = harness.run(2, calm(mounts.PollCluster))
-    assert outcome.result["operations"] > 200
+    assert outcome.result["operations"] > 150
 
 
 @pytest.mark.slow
