@@ -50,6 +50,9 @@ FAILING = {
     "CPU model": guest(top="<cpu mode='custom' check='partial'><model fallback='forbid'>Future</model></cpu>"),
     "CPU of the host": guest(top="<cpu mode='host-passthrough'/>"),
     "huge pages": guest(top="<memoryBacking><hugepages><page size='16' unit='M'/></hugepages></memoryBacking>"),
+    "free huge pages": guest(
+        top="<memoryBacking><hugepages><page size='2048'/></hugepages><source type='memfd'/></memoryBacking>"
+    ).replace("unit='MiB'>16<", f"unit='KiB'>{(int(Path('/proc/sys/vm/nr_hugepages').read_text()) + 8) * 2048}<"),
     "NUMA node": guest(top="<numatune><memory mode='strict' nodeset='63'/></numatune>"),
     "pinned CPU": guest(top="<vcpu cpuset='1000'>1</vcpu>"),
     "encrypted memory": guest(top="<launchSecurity type='sev'><policy>0x0003</policy></launchSecurity>"),

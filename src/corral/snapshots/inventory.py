@@ -24,7 +24,8 @@ MEDIA: Final = ("cdrom", "floppy")
 CHARACTER_DEVICES: Final = ("serial", "parallel", "console", "channel")
 # Each of these is the tag of a device, with its type or model.
 PASSED_THROUGH: Final = re.compile(
-    r"hostdev .*|interface (hostdev|vdpa)|input (passthrough|evdev)|(serial|parallel) dev|tpm passthrough|memory nvdimm"
+    r"hostdev .*|interface (hostdev|vdpa)|input (passthrough|evdev)|(serial|parallel) dev"
+    r"|tpm (passthrough|external)|memory (nvdimm|virtio-pmem)"
 )
 # The patterns below match places (`Node.values`). A slash at one of these is plain text.
 TEXTS: Final = re.compile(

@@ -210,6 +210,36 @@ def test_a_host_names_a_pinned_cpu_that_is_not_online(tmp_path, monkeypatch, cpu
 
 
 @pytest.mark.parametrize(
+    ("pages", "lacks"),
+    [
+        ("", ["1536 huge pages of 2 MiB, and this host has 1000 free"]),
+        ("<page size='1048576'/>", ["3 huge pages of 1024 MiB, and this host has 0 free"]),
+        ("<page size='2048' nodeset='0'/>", []),
+        ("<page size='2048' nodeset='1'/>", ["1024 huge pages of 2 MiB, and this host has 1000 free"]),
+        ("<page size='2048'/><page size='4' nodeset='1'/>", []),
+        (
+            "<page size='2048'/><page size='1048576' nodeset='1'/>",
+            ["2 huge pages of 1024 MiB, and this host has 0 free"],
+        ),
+        ("<page size='x'/><page nodeset='7'/>", []),
+    ],
+)
+def test_a_host_names_the_huge_pages_that_it_lacks(tmp_path, monkeypatch, pages, lacks):
+    monkeypatch.setattr(needs, "HUGE_PAGES", tmp_path)
+    monkeypatch.setattr(needs, "MEMINFO", tmp_path / "meminfo")
+    needs.MEMINFO.write_text("HugePages_Surp:        0\nHugepagesize:       2048 kB\n")
+    (tmp_path / "hugepages-2048kB").mkdir()
+    for name, count in {"free": 1010, "resv": 20, "nr_overcommit": 15, "surplus": 5}.items():
+        (tmp_path / f"hugepages-2048kB/{name}_hugepages").write_text(f"{count}\n")
+    cells = f"<cpu><numa><cell id='0' memory='{1 << 20}'/><cell id='1' memory='{2 << 20}'/></numa></cpu>"
+    memory = f"{7 << 20}</memory><memoryBacking><hugepages>{pages}</hugepages></memoryBacking>{cells}"
+    device = f"<memory model='virtio-mem'><target><size>{4 << 20}</size></target></memory>"
+    guest = parse(xml_with(device).replace("1024</memory>", memory))
+    assert needs.unmet([guest], ()) == {UUID: [f"it needs {each}" for each in lacks]}
+    assert needs.unmet([guest], {UUID}) == {UUID: []}
+
+
+@pytest.mark.parametrize(
     ("device", "path"),
     [
         ("<hostdev type='pci'><source><address bus='0x3b' slot='2' function='1'/></source></hostdev>", "0000:3b:02.1"),
