@@ -191,6 +191,22 @@ def a_host_that_was_off_finds_the_records_after_a_drain(hosts):
     until("the end of all warnings", lambda: "GUEST_" not in health(hosts))
 
 
+def the_records_are_lost_and_begin_where_they_were_before(hosts):
+    hosts.add_datastore("data")
+    hosts.corral("datastore", "drain", "more", "--records-only")
+    hosts.corral("datastore", "stop", "--force", "data")
+    running = [hosts.virsh(node, "list") for node in hosts.nodes]
+    until("the loss", lambda: "GUEST_STATES_UNKNOWN" in health(hosts))
+    refused(hosts.corral, "datastore", "drain", "data", "--lost", match="remove")
+    hosts.corral("datastore", "remove", "--yes", "--force", "data")
+    hosts.cluster.config = hosts.layout.load()
+    assert "no guest is protected" in hosts.corral("datastore", "drain", "data", "--lost")
+    until("the unprotected guest", lambda: NAME in (each.name for each in hosts.overview().unprotected))
+    hosts.corral("guest", "protect", NAME)
+    hosts.wait_for(NAME, "running")
+    assert [hosts.virsh(node, "list") for node in hosts.nodes] == running
+
+
 STEPS = (
     prepare, the_thin_image_of_virt_install_stays_thin_and_its_cd_is_copied,
     an_aborted_move_leaves_the_guest_as_it_was, the_next_service_and_another_host_end_a_move,
@@ -198,6 +214,7 @@ STEPS = (
     a_move_without_files_notices_one_that_has_moved_by_hand,
     a_stopped_guest_moves_with_the_snapshots_of_libvirt_and_replaces_no_file,
     a_snapshot_from_before_the_moves_is_restored, a_host_that_was_off_finds_the_records_after_a_drain,
+    the_records_are_lost_and_begin_where_they_were_before,
 )  # fmt: skip
 
 if __name__ == "__main__":

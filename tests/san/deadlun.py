@@ -1,7 +1,8 @@
-"""The hosts boot while one of their datastores has no LUN. Their guests have only their firmware."""
+"""One of the datastores has no LUN, also while the hosts boot. Their guests have only their firmware."""
 
 import time
 
+from corral.guests import LOST_LUN
 from tests.san.stage import Stage
 from tests.support.san import shape as names
 from tests.support.san.disks import IQN
@@ -147,3 +148,32 @@ def is_replaced(stage: Stage) -> None:
         guest,
         "running",
     )
+
+
+def loses_the_records(stage: Stage) -> None:
+    """The steps of docs/recover/troubleshooting.md, while multipath queues a write of a guest. The records have moved
+    to that LUN, and return to their former datastore. The guest of that datastore keeps its QEMU."""
+    rig, corral = stage.rig, stage.corral
+    corral.add_datastore(3)
+    for lun in (1, 3):
+        start_guest(stage, lun)
+        rig.run(1, f"corral guest protect guest{lun}")
+    rig.run(1, "corral datastore drain lun1 --records-only --to lun3")
+    guest = pid_of(stage, 1)
+    for node in stage.nodes:
+        stage.array.hide(3, node)
+    rig.run(1, """virsh qemu-monitor-command guest3 --hmp 'qemu-io -d /machine/peripheral/ide0-0-0 "aio_write 0 4k"'""")
+    stage.expect_words(1, "health", r"DISK_SILENT \(node 1, 2\)")
+    refusal = corral.attempt("datastore", "remove", "lun3", "--force", "--yes").stderr
+    assert LOST_LUN in refusal.splitlines()[-1], refusal
+    assert "remove" in rig.attempt(1, "corral datastore drain lun3 --lost --to lun1 2>&1").output
+    rig.run_on_nodes("multipathd disablequeueing map lun3")
+    stage.expect_words(1, "health", r"MOUNT_WITHDRAWN \(node 1, 2\)")
+    wait_for("the end of the guest of that LUN", lambda: not pid_of(stage, 3))
+    corral.operate("datastore", "remove", "lun3", "--force", "--yes")
+    rig.run(1, "corral datastore drain lun3 --lost --to lun1; corral guest protect guest1")
+    corral.wait_healthy()
+    assert pid_of(stage, 1) == guest
+    rig.run(1, f"kill -KILL {guest}")
+    wait_for("the restart of the guest", lambda: pid_of(stage, 1) not in ("", guest), pause=3)
+    rig.run(1, "corral guest stop --force guest1; corral guest unprotect guest1")

@@ -110,6 +110,7 @@ STORIES: Final = {
     "comes-late": deadlun.comes_late,
     "repaired": deadlun.is_repaired,
     "replaced": deadlun.is_replaced,
+    "records-lost": deadlun.loses_the_records,
 }
 
 # For each setup: its stories, the faults that come alone, and the faults that come at every moment.
@@ -146,7 +147,7 @@ PLAN: Final = {
     PLATFORMS: ("coherence snapshot grow node-restarted health host-lost", "keys-lost", ""),
     RELEASED_GUESTS: ("upgraded", "", ""),
     BY_PIP: ("power-lost", "", ""),
-    DEAD_LUN: ("comes-late repaired replaced", "", ""),
+    DEAD_LUN: ("comes-late repaired replaced records-lost", "", ""),
 }
 
 # These also run on OCFS2.

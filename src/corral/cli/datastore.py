@@ -18,7 +18,10 @@ from corral.cli.options import no_guests_option, yes_option
 from corral.cli.output import confirm_unless, json_option, print_result, tell
 from corral.cli.target import acts_through_member_here
 from corral.config.datastores import NAME, NAMES, DatastoreConfig, is_plain_path
+from corral.deploy import changing
+from corral.deploy.commands import sparing
 from corral.deploy.commands.datastores import Datastores
+from corral.deploy.waiting import steady_snapshot
 
 
 @click.group(cls=Commands)
@@ -115,9 +118,12 @@ def start(reached: Reached, name: str, as_json: bool) -> None:
 @destination_option
 @bandwidth_option
 @click.option("--records-only", is_flag=True, help="Move only the records, for example before a repair.")
+@click.option("--lost", is_flag=True, help="Begin with no records, because NAME had them and is removed.")
 @json_option
 @acts_through_member_here
-def drain(socket: str, name: str, *, to: str | None, bandwidth: int | None, records_only: bool, as_json: bool) -> None:
+def drain(
+    socket: str, name: str, *, to: str | None, bandwidth: int | None, records_only: bool, lost: bool, as_json: bool
+) -> None:
     """Move the files of all protected guests, and their records, away from the datastore NAME. Guests go on working.
 
     It names what is left, and fails if a protected guest still uses the datastore. Repeat it after an error."""
@@ -127,7 +133,13 @@ def drain(socket: str, name: str, *, to: str | None, bandwidth: int | None, reco
         others = {*working_mounts(socket)} - {name}
         to = others.pop() if len(others) == 1 else None
     order = move_order(to, bandwidth, name)
-    run_operation(socket, as_json, lambda it: it.move_records(order) if records_only else it.drain_datastore(order))
+    if lost:
+        is_configured = changing.current(socket).datastore(name) is not None
+        sparing.before_giving_up(steady_snapshot(socket), name, is_configured=is_configured)
+    if records_only or lost:
+        run_operation(socket, as_json, lambda it: it.move_records(order, is_lost=lost))
+    else:
+        run_operation(socket, as_json, lambda it: it.drain_datastore(order))
 
 
 @datastore.command()

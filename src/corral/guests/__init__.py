@@ -32,7 +32,7 @@ keepers name the module `main`, so these two must not move.
 """
 
 # isort: off
-from corral.guests.pure.census import CENSUS, Census, decode_census, is_accounted_for
+from corral.guests.pure.census import CENSUS, LOST_LUN, Census, decode_census, is_accounted_for
 from corral.guests.pure.records import (
     CANNOT_RECEIVE, CANNOT_SEND, CANNOT_START, EVACUATION_S, EVERY_MAX, EVERY_MIN, ISOLATION_S, KEPT_EDIT, NAME,
     NO_SNAPSHOT, PRIORITY_MAX, TAKEN, TARGETS_MAX, UNCHECKED, UNFINISHED_MOVE, UNREACHED, VERSION, WATCHDOG, Host,
@@ -44,7 +44,7 @@ from corral.guests.pure.status import (
 
 __all__ = [
     "ACTIVE", "AT_RISK", "CANNOT_RECEIVE", "CANNOT_SEND", "CANNOT_START", "CENSUS", "EVACUATION_S", "EVERY_MAX",
-    "EVERY_MIN", "ISOLATION_S", "KEPT_EDIT", "NAME", "NO_SERVICE", "NO_SNAPSHOT", "PRIORITY_MAX", "TAKEN",
+    "EVERY_MIN", "ISOLATION_S", "KEPT_EDIT", "LOST_LUN", "NAME", "NO_SERVICE", "NO_SNAPSHOT", "PRIORITY_MAX", "TAKEN",
     "TARGETS_MAX", "UNCHECKED", "UNFINISHED_MOVE", "UNREACHED", "VERSION", "WATCHDOG", "Census", "GuestStatus", "Host",
     "MoveOrder", "Overview", "Schedule", "decode_census", "doubt_about", "is_accounted_for", "is_recent",
     "needs_watchdog", "overview", "without_place",

@@ -15,7 +15,7 @@ from corral.guests.adapters.placing import new_order
 from corral.guests.adapters.store import names_at
 from corral.guests.pure import verbs
 from corral.guests.pure.census import CENSUS, decode_census
-from corral.guests.pure.records import NAME, PRIORITY_MAX, VERSION, MoveOrder, Schedule
+from corral.guests.pure.records import NAME, PRIORITY_MAX, VERSION, Host, MoveOrder, Schedule
 from corral.guests.pure.status import ACTIVE, NO_SERVICE, GuestStatus, Overview, doubt_about, is_reported, overview
 from corral.guests.pure.verbs import REMOVE_COPY, Reply, Request
 from corral.snapshots import retention
@@ -473,7 +473,7 @@ class Operations:
                 self._tell(line)
         if doubt := doubt_about(seen := await self._overview(), order.source):
             raise corral.ClusterError(doubt)
-        left, lines = users(seen), await self._vacate(seen, order)
+        left, lines = users(seen), await self._vacate(seen, verbs.Vacate(order=order))
         if left:
             for line in lines:
                 self._tell(line)
@@ -482,23 +482,42 @@ class Operations:
             )
         return lines
 
-    async def move_records(self, order: MoveOrder) -> list[str]:
-        """Moves only the records away from a datastore."""
+    async def move_records(self, order: MoveOrder, *, is_lost: bool = False) -> list[str]:
+        """Moves only the records of the guests away from the datastore `order.source`. With `is_lost`, the services
+        give those records up, and start an empty directory of records at the destination. The caller must then have
+        made sure that the source is removed from the cluster."""
         await self._require_new_services()
-        places = sorted({each.host.records for each in (await self._overview()).hosts.values()})
+        seen = await self._overview()
+        places = sorted({each.host.records for each in seen.hosts.values()})
         if order.source not in places:
             return [f"the records of the protected guests are on the datastore {places[0]}, and stay there"]
-        await self._vacate(await self._overview(), order)
-        place = min(each.host.records for each in (await self._overview()).hosts.values())
+        await self._vacate(seen, (verbs.Abandon if is_lost else verbs.Vacate)(order=order))
+        seen = await self._overview()
+        place = min(each.host.records for each in seen.hosts.values())
+        if is_lost and not seen.guests:
+            return [f"the records are on the datastore {place} now, and no guest is protected; protect them again"]
         return [f"the records of the protected guests have moved to the datastore {place}"]
 
-    async def _vacate(self, seen: Overview, order: MoveOrder) -> list[str]:
-        """Moves the records if they are on the source of an order, and waits until all hosts use their new place."""
-        hosts = seen.hosts
-        node = max(hosts, key=lambda it: (hosts[it].host.takes_guests, order.source in hosts[it].host.datastores))
-        lines = (await self._ask(node, verbs.Vacate(order=order), JOB_S)).lines
+    async def _vacate(self, seen: Overview, request: verbs.Vacate | verbs.Abandon) -> list[str]:
+        """Asks one service to move the records of the guests, or to give them up. Returns its reply when no host uses
+        their former datastore any more."""
+
+        def rank(host: Host) -> tuple[bool, ...]:
+            """Returns a key that is highest for the best host to ask. A service without RESTORE_PLANS also lacks
+            `Abandon`, and one that is stopping could end before it has told the others where the records are."""
+            has_source, has_destination = order.source in host.datastores, order.to in host.datastores
+            return host.takes_guests, has_source, has_destination, host.plans_restores, not host.is_away
+
+        def is_read(seen: Overview) -> bool:
+            if isinstance(request, verbs.Abandon):  # No guest is protected then, so a silent host can hide none.
+                return any(each.host.has_records for each in seen.hosts.values())
+            return is_reported(seen)
+
+        order = request.order
+        asked = max((each.host for each in seen.hosts.values()), key=rank)
+        lines = (await self._ask(asked.node, request, JOB_S)).lines
         deadline = time.monotonic() + ANSWER_S
-        while not is_reported(seen := await self._overview()) or any(
+        while not is_read(seen := await self._overview()) or any(
             each.host.records == order.source for each in seen.hosts.values()
         ):
             if time.monotonic() > deadline:

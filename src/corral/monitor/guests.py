@@ -15,6 +15,7 @@ from corral.guests import (
     CANNOT_START,
     CENSUS,
     KEPT_EDIT,
+    LOST_LUN,
     NAME,
     NO_SNAPSHOT,
     UNCHECKED,
@@ -252,8 +253,8 @@ class UnknownGuests(HealthFinding, frozen=True):
 
     def next_step(self, site: Site, node: NodeId) -> NextStep:
         text = (
-            "on each host, mount that datastore, and enable and start the service. If its LUN is lost, run "
-            f"`{site.datastore('remove', self.datastore)} --force` ({PAGE}). This shows the log"
+            "on each host, mount that datastore, and enable and start the service. If its LUN is lost, take the steps "
+            f"in {LOST_LUN}. This shows the log"
         )
         return site.step(site.asked, text, LOG)
 

@@ -1,6 +1,7 @@
 """The cluster knows that guests are protected while no service reports them: the status, health and the refusals."""
 
 import asyncio
+from contextlib import nullcontext
 from unittest.mock import AsyncMock, MagicMock
 
 import msgspec
@@ -237,3 +238,32 @@ def test_the_records_move_alone_also_beside_a_damaged_one():
         (line,) = asyncio.run(operations.move_records(order))
         assert words in line
     assert requests == [verbs.Vacate(order=order)]
+
+
+@pytest.mark.parametrize(
+    ("snapshot", "name", "is_configured", "words"),
+    [
+        (cluster(None, ALL, has_records=False), "gone", False, ""),
+        (cluster(None, ALL, has_records=False), "gone", True, "remove gone --force"),  # 0.4.0 has left no census.
+        (cluster(Census("gone", 2), ALL, has_records=False), "gone", False, "remove gone --force"),
+        (cluster(), MOUNT.filesystem, False, "drain it without --lost"),
+        (cluster(Census("more", 2), [1], has_records=False), "gone", False, "are on the datastore more"),
+    ],
+)
+def test_the_records_are_given_up_only_after_the_removal_of_their_datastore(snapshot, name, is_configured, words):
+    with pytest.raises(ClusterError, match=words) if words else nullcontext():
+        sparing.before_giving_up(snapshot, name, is_configured=is_configured)
+
+
+@pytest.mark.parametrize("second", [{"is_away": True}, {"plans_restores": False}, {"datastores": ()}])
+def test_the_fittest_host_begins_new_records_beside_one_that_does_not_report(second):
+    async def ask(node, request, _seconds):
+        assert (node, request) == (3, verbs.Abandon(order=order))
+        operations._overview.return_value = guests_in(cluster(None, [2, 3], silent=[1], **MOVED))
+        return verbs.Reply()
+
+    operations, order = Operations(None, None, None, print), MoveOrder("more", "data")
+    before = guests_in(cluster(None, [2, 3], silent=[1], has_records=False, plans_restores=True))
+    before.hosts[2] = replace(before.hosts[2], host=replace(before.hosts[2].host, **second))
+    operations._overview, operations._ask = AsyncMock(return_value=before), ask
+    assert "no guest is protected" in asyncio.run(operations.move_records(order, is_lost=True))[0]

@@ -20,7 +20,7 @@ from corral.guests.adapters.movefiles import MoveFiles
 from corral.guests.adapters.store import Moved, Store
 from corral.guests.operations import Operations
 from corral.guests.pure import intent
-from corral.guests.pure.records import Guest, Host, MoveOrder, Moving, Stage
+from corral.guests.pure.records import Guest, Host, MoveOrder, Moving, Records, Stage
 from corral.guests.pure.status import GuestStatus, HostStatus, Overview
 from corral.snapshots import definition, qcow2
 from corral.snapshots.subject import Subject
@@ -454,3 +454,39 @@ def test_a_move_replaces_no_other_records(mounts):
     follow(mounts, ("new",), lambda it: it.replace(UUID, None, guest_with(mounts)))
     with pytest.raises(ClusterError, match="has other records"):
         follow(mounts, ("old",), lambda it: it.move_to("new", str(mounts["new"])))
+    with pytest.raises(ClusterError, match="has other records"):
+        asyncio.run(Store().begin_on("new", str(mounts["new"]), ("old",)))
+
+
+def test_new_records_do_not_replace_the_copies_of_an_interrupted_move(mounts):
+    follow(mounts, ("new",), lambda it: it.replace(UUID, None, guest_with(mounts)))
+    store._write_trail(mounts["new"] / hook.DIRECTORY, ("old", "old"))
+    with pytest.raises(ClusterError, match="rename that directory"):
+        asyncio.run(Store().begin_on("new", str(mounts["new"]), ("old",)))
+    assert (mounts["new"] / hook.DIRECTORY / UUID).read_bytes()
+
+
+@pytest.mark.parametrize("last", [0, 1, None])
+def test_new_records_begin_on_the_datastore_that_the_lost_ones_had_left(mounts, monkeypatch, last):
+    """MOVE-4: neither the former records nor the lost ones return, also if the first attempt ends at some write."""
+
+    def write_until_the_end(path, content):
+        write(path, content)
+        if next(writes) == last:
+            raise OSError("the host has died")
+
+    def begin():
+        return asyncio.run(Store().begin_on("old", str(mounts["old"]), lost))
+
+    write, writes, lost = store._write, count(), ("old", "old", "new")
+    follow(mounts, ("old",), lambda it: it.replace(UUID, None, guest_with(mounts)))
+    follow(mounts, ("old",), lambda it: it.move_to("new", str(mounts["new"])))
+    with monkeypatch.context() as patch, suppress(OSError):
+        patch.setattr(store, "_write", write_until_the_end)
+        begin()
+    trail = begin()
+    assert len(trail) > len(lost)
+    assert follow(mounts, ("old",), lambda it: it.read()) == (Records({}, {}), "old")
+    follow(mounts, trail, lambda it: it.replace(UUID, None, guest_with(mounts)))
+    assert begin() == trail
+    assert follow(mounts, trail, lambda it: it.get(UUID))[0] is not None

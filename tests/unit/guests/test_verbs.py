@@ -55,8 +55,8 @@ def test_a_request_has_its_released_json(verb):
 
 
 def test_each_released_verb_has_an_example():
-    # Only a service with RESTORE_PLANS gets these.
-    new = {verbs.Preview, verbs.Offer, verbs.Forfeit, verbs.Rollback, verbs.Identify}
+    # Only a service with RESTORE_PLANS gets the first five. A released one refuses the last.
+    new = {verbs.Preview, verbs.Offer, verbs.Forfeit, verbs.Rollback, verbs.Identify, verbs.Abandon}
     assert {type(request) for request, _ in REQUESTS.values()} == {*get_args(verbs.AnyRequest)} - new
 
 

@@ -39,7 +39,7 @@ from corral.deploy.steps.requests import (
 )
 from corral.deploy.waiting import Tell, Wait, steady_snapshot, wait_configured, wait_until, why_inactive
 from corral.gfs.disk.superblock import lock_table
-from corral.guests import CENSUS
+from corral.guests import CENSUS, LOST_LUN
 from corral.ipc.answers import SET_STATUS
 from corral.ipc.condition import MountCondition
 from corral.monitor.guests import unreported_in
@@ -195,7 +195,7 @@ class Datastores:
         works = any(map(is_usable, mounts))
         for warning in sparing.before_removal(self._snapshot, name, works=works, force=force):
             self._tell(warning)
-        hosts.refuse_users(ListUsers(datastore), IN_USE)
+        hosts.refuse_users(ListUsers(datastore), IN_USE + f". If they wait for a lost LUN, see {LOST_LUN}" * force)
         confirm(
             f"Unmount the datastore {name} on all hosts? Its files stay on {datastore.device}, but guests with a disk "
             "there cannot start."

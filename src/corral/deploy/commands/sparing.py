@@ -1,18 +1,15 @@
 """Refuses the commands for datastores and nodes that would strand protected guests, also while their services are down.
 
-Each function raises ClusterError with the next step. Those for datastores return the warnings for the operator.
+Each function raises ClusterError with the next step. Some return warnings for the operator.
 """
-
-from typing import Final
 
 from corral.base.errors import ClusterError
 from corral.base.ids import NodeId
 from corral.base.words import count
-from corral.guests import ACTIVE, doubt_about
+from corral.guests import ACTIVE, LOST_LUN, doubt_about
 from corral.monitor.guests import guests_in, named, unreported_in, without_service
 from corral.monitor.snapshot import Snapshot
-
-LOST: Final = "docs/recover/troubleshooting.md"  # This page has the steps after a loss of the records.
+from corral.monitor.status import mounts_in
 
 
 def _records_on(snapshot: Snapshot, name: str) -> str:
@@ -42,11 +39,13 @@ def before_removal(snapshot: Snapshot, name: str, *, works: bool, force: bool) -
     drain, doubt = f"move them with `corral datastore drain {name}`", doubt_about(seen, name)
     if records := _records_on(snapshot, name):
         if works and (census is None or census.datastore != name):
-            lost = ". If its LUN is lost, repeat this when `corral health` reports MOUNT_WITHDRAWN" * force
+            lost = f". If its LUN is lost, its mounts must fail first ({LOST_LUN})" * force
             raise ClusterError(f"{records}; {drain}{lost}")
         if not force:
-            raise ClusterError(f"{records}; start those services and {drain}, or use --force for a lost LUN ({LOST})")
-        warnings.append(f"warning: {records}. These guests lose their protection, and need the steps in {LOST}")
+            raise ClusterError(
+                f"{records}; start those services and {drain}, or use --force for a lost LUN ({LOST_LUN})"
+            )
+        warnings.append(f"warning: {records}. These guests lose their protection, and need the steps in {LOST_LUN}")
     elif census is not None:
         doubt = (
             f"a protected guest may still need the datastore {name}, because no service corral-guests reports the "
@@ -60,10 +59,27 @@ def before_removal(snapshot: Snapshot, name: str, *, works: bool, force: bool) -
         raise ClusterError(f"the protected guests {named(users)} have files on the datastore {name}; {drain}")
     if any(each.host.records == name for each in seen.hosts.values()):
         warnings.append(
-            f"the service of protected guests uses this datastore; run `systemctl disable --now corral-guests@{name}` "
-            "on each host, and enable that service with another datastore"
+            "the service of protected guests uses this datastore; afterwards give it another one with `corral "
+            f"datastore drain {name} --lost --to DATASTORE`, or disable it on each host"
         )
     return warnings
+
+
+def before_giving_up(snapshot: Snapshot, name: str, *, is_configured: bool) -> None:
+    """Refuses `datastore drain --lost` while the cluster still has the datastore `name`, or expects the records of
+    the guests on any datastore. Otherwise valid records could be given up (MOVE-4)."""
+    census = unreported_in(snapshot)
+    if census is not None and census.datastore != name:
+        raise ClusterError(
+            f"the records of the protected guests are on the datastore {census.datastore}; start corral-guests on a "
+            "host that has used them there"
+        )
+    mounts = (each for state in snapshot.known.values() for each in mounts_in(state) or ())
+    if is_configured or census is not None or any(each.filesystem == name for each in mounts):
+        raise ClusterError(
+            f"the cluster still has the datastore {name}. If it works, drain it without --lost. If its LUN is lost, "
+            f"first run `corral datastore remove {name} --force` ({LOST_LUN})"
+        )
 
 
 def before_standby(snapshot: Snapshot, node: NodeId, label: str) -> None:

@@ -241,12 +241,7 @@ class Store:
         new, before = Place(mountpoint, place.trail).directory(), (*place.trail, place.trail[-1])
         with _lock(min(old, new)), _lock(max(old, new)):
             _require_present(place, old)
-            trail = _trail_in(new)
-            if len(trail) > len(before) or (trail[-1:] in ((), (datastore,)) and _shared_files(new)):
-                raise ClusterError(f"{new} has other records; remove that directory if no service uses it")
-            _write_trail(new, before)  # A service that is started for that datastore must not use the copies yet.
-            for path in _shared_files(new):
-                path.unlink()
+            _clear(new, datastore, before)
             for path in _shared_files(old):
                 _write(new / path.name, path.read_bytes())
             _provide_reserve(new / "reserve")
@@ -259,6 +254,25 @@ class Store:
                 _write_trail(directory, (*before, datastore))
             for path in _shared_files(old):  # The old records must stay invalid even if their trail is removed.
                 os.truncate(path, 0)
+
+    @_in_thread
+    def begin_on(self, datastore: str, mountpoint: str, trail: Trail) -> Trail:
+        """Makes an empty directory of records on `datastore`, in place of the lost one on the last datastore of
+        `trail`. Returns the new, longer trail. The lost directory cannot be marked as outdated, so the caller must make
+        sure that no host mounts its datastore (MOVE-4)."""
+        new, before = Place(mountpoint, trail).directory(), (*trail, trail[-1])
+        with _lock(new):
+            if _trail_in(new) != (*before, datastore):  # Otherwise another host, or an interrupted call, has done it.
+                if any(each.stat().st_size for each in new.iterdir() if UUID.fullmatch(each.name)):
+                    raise ClusterError(
+                        f"{new} has other records, or the copies of an interrupted drain. They have the XML of their "
+                        "guests, so rename that directory if no service uses it, and repeat the command"
+                    )
+                _clear(new, datastore, before)
+                _provide_reserve(new / "reserve")
+                sync_directory(new)
+                _write_trail(new, (*before, datastore))
+        return *before, datastore
 
     async def examine(self, definition: Definition, places: Mapping[str, str], in_use: Collection[str]) -> Definition:
         in_thread = self._for_images[images.likely_datastores(definition, places)]
@@ -360,6 +374,18 @@ def _trail_in(directory: Path) -> tuple[str, ...]:
 def _write_trail(directory: Path, trail: Trail) -> None:
     _write(directory / "trail", msgspec.json.encode(trail))
     sync_directory(directory)
+
+
+def _clear(directory: Path, datastore: str, before: Trail) -> None:
+    """Empties the directory of records on `datastore`, to which the records are about to move. It first writes the
+    trail `before`, which ends with their present datastore, so that no service uses this directory yet. Raises
+    ClusterError if the directory has records that may be in use."""
+    trail = _trail_in(directory)
+    if len(trail) > len(before) or (trail[-1:] in ((), (datastore,)) and _shared_files(directory)):
+        raise ClusterError(f"{directory} has other records; remove that directory if no service uses it")
+    _write_trail(directory, before)
+    for path in _shared_files(directory):
+        path.unlink()
 
 
 def _require_present(place: Place, directory: Path) -> None:

@@ -13,6 +13,7 @@ from corral.guests.pure.records import NAME, TARGETS_MAX, Records
 from corral.guests.pure.status import Overview, is_reported
 
 CENSUS: Final = f"{NAME}:records"  # The status has this name.
+LOST_LUN: Final = "docs/recover/troubleshooting.md"  # This page has the steps after a loss of the records.
 TARGET_MAX: Final = 200  # So many characters of a target are kept, because a permanent status is small.
 
 

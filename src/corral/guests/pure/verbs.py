@@ -186,9 +186,17 @@ class Vacate(Request, kw_only=True):
     order: records.MoveOrder
 
 
+class Abandon(Request, kw_only=True):
+    """The service gives up the records on the lost datastore `order.source`, and starts an empty directory of records
+    on `order.to`. No guest is protected afterwards."""
+
+    order: records.MoveOrder
+
+
 AnyRequest = (
     Find | Check | Rules | Protect | Unprotect | Start | Stop | Migrate | Drain | Stay | Snapshot | Merge | Take
     | Restore | Copy | Schedule | Sent | Move | Abort | Vacate | Preview | Rollback | Identify | Offer | Forfeit
+    | Abandon
 )  # fmt: skip
 
 

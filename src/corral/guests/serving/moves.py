@@ -379,15 +379,30 @@ class GuestMoves:
         are left there."""
         service, tools, lines = self._service, self._tools(self._service, ""), []
         if service.datastore == order.source:
-            datastore = await Move(service, "", tools).destination(order, lambda _: True)
-            if (mount := service.local.mounts.get(datastore)) is None:
-                raise ClusterError(service.local.lack_of(datastore))
+            datastore, mountpoint = await self._place_of_records(order, tools)
             try:
-                await service.store.move_to(datastore, mount.path)
+                await service.store.move_to(datastore, mountpoint)
             finally:
                 await service.peers.notify()
             lines.append(f"the records of the protected guests have moved to the datastore {datastore}")
         return lines + await tools.for_files(tools.files.remains)(order.source)
+
+    async def abandon(self, order: MoveOrder) -> None:
+        """Gives up the records of the guests on the lost datastore `order.source`, and switches this service to an
+        empty directory of records on `order.to`. The other services follow when they see its announcement."""
+        service = self._service
+        place = await self._place_of_records(order, self._tools(service, ""))
+        if service.datastore == order.source:
+            service.find_records(await service.store.begin_on(*place, service.local.trail))
+            service.wake()
+
+    async def _place_of_records(self, order: MoveOrder, tools: Tools) -> tuple[str, str]:
+        """Returns the name and the mount point of the datastore to which the records should move. Raises ClusterError
+        if this host, or any host that takes guests, cannot use that datastore."""
+        local, datastore = self._service.local, await Move(self._service, "", tools).destination(order, lambda _: True)
+        if reason := local.lack_of(datastore):
+            raise ClusterError(f"{self._service.label(self._service.me.node)} cannot keep the records: {reason}")
+        return datastore, local.mounts[datastore].path
 
     async def _settle(self, uuid: str) -> None:
         service = self._service

@@ -113,6 +113,8 @@ class Requests:
                 return await self.moves.abort((await guest()).uuid)
             case verbs.Vacate():
                 return await self.moves.vacate(request.order)
+            case verbs.Abandon():
+                await self.moves.abandon(request.order)
             case _:
                 assert_never(request)
         return []

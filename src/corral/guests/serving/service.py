@@ -256,11 +256,11 @@ class Service:
         await observe()
         if self.local.state.standby:
             self.drains_until = 0  # The host takes guests again as soon as it is resumed.
-        self._find_records(self.peers.trail)
+        self.find_records(self.peers.trail)
         if before != (self.me, self.local.promise.ends_after, self.store.mountpoint) or self.recorder.suspicious:
             self._due.set()
 
-    def _find_records(self, trail: Trail) -> None:
+    def find_records(self, trail: Trail) -> None:
         """Points the store at the records. If `trail` is newer than the known one, they have moved (MOVE-4)."""
         if len(trail) > len(self.local.trail):
             self.local.note_trail(trail)
@@ -280,7 +280,7 @@ class Service:
                 else:
                     is_busy = await self._step()
             except Moved as moved:
-                self._find_records(moved.trail)
+                self.find_records(moved.trail)
                 self._due.set()
             except (OSError, corral.ClusterError) as error:
                 self._error = f"it cannot use the records on {self.datastore}: {error}"
