@@ -6,6 +6,7 @@ import os
 import re
 import signal
 import tempfile
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -28,6 +29,7 @@ settings.register_profile("corral", derandomize=True, deadline=None)
 settings.load_profile("corral")
 
 SKIPS = Path(__file__).parent / "ci-skips.txt"
+LOG_LINES = 12
 
 # The tests of installations, releases and restarts must show that each program starts from its files.
 REAL_STARTS = re.compile(
@@ -131,10 +133,22 @@ def refuse_skip(report: pytest.TestReport | pytest.CollectReport) -> None:
         report.longrepr = f"skipped in CI for a reason that tests/ci-skips.txt does not list: {reason}"
 
 
+def add_logs(item: pytest.Item, report: pytest.TestReport) -> None:
+    """Adds the end of each log that a local cluster has written during a failed test. A wider search could enter a
+    mount that hangs."""
+    for log in sorted(item.config._tmp_path_factory.getbasetemp().glob("*[0-9]/c/node*/log")):
+        with suppress(OSError):
+            if log.stat().st_mtime >= report.start:
+                lines = log.read_text(errors="replace").splitlines()[-LOG_LINES:]
+                report.sections.append((f"the end of {log.parent.name}/log", "\n".join(lines)))
+
+
 @pytest.hookimpl(wrapper=True)
-def pytest_runtest_makereport(call):
+def pytest_runtest_makereport(item, call):
     raised = call.excinfo and call.excinfo.value
     report = yield
+    if report.failed and item.get_closest_marker("processes"):
+        add_logs(item, report)
     refuse_skip(report)
     if isinstance(raised, Lacking):  # This skip does not depend on the machine, so it is refused on every machine.
         report.outcome = "failed"

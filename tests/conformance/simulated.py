@@ -4,9 +4,8 @@ from collections.abc import Sequence
 
 from corral.base.ids import NodeId, NodeIncarnation
 from corral.base.world import Completed, World
-from corral.participant.participant import Participant
 from tests.simulator.simulation import Simulation
-from tests.support.nodes.nodes import Cluster
+from tests.support.nodes.nodes import Cluster, idle
 
 
 class Nodes(Cluster):
@@ -26,7 +25,3 @@ class Nodes(Cluster):
 
     def is_fenced(self, node: NodeIncarnation) -> bool:
         return node.incarnation <= self.off.get(node.node, -1)
-
-
-async def idle(_cluster: Cluster, world: World, _participant: Participant) -> None:
-    await world.future()

@@ -1,5 +1,6 @@
 """Continuous integration runs every test, and fails when a step fails or a test is skipped."""
 
+import json
 import os
 import re
 import shlex
@@ -26,10 +27,19 @@ def run(*command: object, cwd: Path = ROOT, **variables: str) -> "subprocess.Com
     return subprocess.run(words, cwd=cwd, env=ENVIRONMENT | variables, capture_output=True, text=True, timeout=900)
 
 
-def collected(*arguments: str) -> list[str]:
-    done = run(sys.executable, "-m", "pytest", *arguments, "--collect-only", "-n", 0, "--dist", "no")
+COLLECT = """import json, sys, pytest
+for arguments in json.loads(sys.argv[1]):
+    print("next selection", flush=True)
+    assert pytest.main([*arguments, "--collect-only", "-n", "0", "--dist", "no"]) == 0
+"""
+
+
+def collected(*selections: list[str]) -> list[Counter[str]]:
+    """Returns the tests of each list of arguments. One process collects them all, so it imports each module once."""
+    done = run(sys.executable, "-c", COLLECT, json.dumps(selections))
     assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-3000:]
-    return [line for line in done.stdout.splitlines() if line.startswith("tests/") and "::" in line]
+    outputs = done.stdout.replace("\\", "").split("next selection\n")[1:]  # Each collection escapes the ids again.
+    return [Counter(re.findall(r"^tests/.*::.*", output, re.MULTILINE)) for output in outputs]
 
 
 @pytest.mark.slow
@@ -38,10 +48,9 @@ def test_the_steps_run_each_test_once() -> None:
     commands = run("make", "--file", "Makefile", "--dry-run", *STEPS, "test-rare", CI="true")
     assert commands.returncode == 0, commands.stderr
     selections = re.findall(r"\.venv/bin/pytest ([^>;\n]*)", commands.stdout)
-    selected = Counter(test for arguments in selections for test in collected(*shlex.split(arguments)))
     assert sorted(re.findall(r"tests\.compiled (.*)", commands.stdout)) == ["--short-engines", "--short-nodes"]
-    selected += Counter(collected("-m", "wheel", *onwheel.NODES, *onwheel.ENGINES))
-    everything = Counter(collected())
+    everything, *steps = collected([], ["-m", "wheel", *onwheel.NODES, *onwheel.ENGINES], *map(shlex.split, selections))
+    selected = sum(steps, Counter())
     assert len(everything) > 1000
     assert not everything - selected, "no step runs these tests"
     assert not selected - everything, "two steps run these tests"

@@ -23,7 +23,7 @@ from corral.node.membership import changes
 from tests.simulator import harness
 from tests.support.forms import sized
 from tests.support.nodes.configfile import SimConfigFile
-from tests.support.nodes.nodes import PATHS, Cluster, lock_worker
+from tests.support.nodes.nodes import PATHS, Cluster, idle, lock_worker
 from tests.support.plants.beside import caught_by
 
 
@@ -34,10 +34,6 @@ def setting(key, value):
 def count(config):
     """Adds one second to a setting that has no effect here, so that a lost change shows."""
     return replace(config, disk_timeout_ns=config.disk_timeout_ns + SECOND)
-
-
-async def idle(_cluster, world, _participant):
-    await world.future()
 
 
 class Operated(Cluster):

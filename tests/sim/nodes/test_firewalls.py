@@ -16,8 +16,8 @@ from corral.participant.participant import Participant
 from tests.simulator import harness
 from tests.simulator.network import DROP, REJECT
 from tests.support.forms import sized
-from tests.support.nodes.firewalls import GROUP, Firewalled, closed, idle
-from tests.support.nodes.nodes import DETECT, PATHS, RECOVER
+from tests.support.nodes.firewalls import GROUP, Firewalled, closed
+from tests.support.nodes.nodes import DETECT, PATHS, RECOVER, idle
 
 LATE = 4 * SECOND
 

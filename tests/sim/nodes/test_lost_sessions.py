@@ -7,8 +7,7 @@ from corral.cman.membership import MembershipEngine
 from corral.node import assembly
 from tests.simulator import harness
 from tests.simulator.network import DROP
-from tests.support.nodes.firewalls import idle
-from tests.support.nodes.nodes import DETECT, RECOVER, Cluster
+from tests.support.nodes.nodes import DETECT, RECOVER, Cluster, idle
 from tests.support.plants.beside import caught_by
 
 MOMENT = 50 * MILLISECOND

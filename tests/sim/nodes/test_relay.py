@@ -21,13 +21,9 @@ from corral.participant.lockspace import NativeLockspace
 from corral.recipes import Election
 from corral.wire.frame import PORT_RELAY
 from tests.simulator import harness
-from tests.support.nodes.nodes import PATHS, Cluster
+from tests.support.nodes.nodes import PATHS, Cluster, idle
 
 BLOB = Question("blob", bytes)
-
-
-async def idle(_cluster, world, _participant):
-    await world.future()
 
 
 class Asked(Cluster):

@@ -33,10 +33,6 @@ async def persistent_worker(cluster: "Firewalled", world: World, participant: Pa
             cluster.refusals.setdefault(participant.me.node, []).append(str(error))
 
 
-async def idle(_cluster: Cluster, world: World, _participant: Participant) -> None:
-    await world.future()
-
-
 class Firewalled(Cluster):
     """`closed` has the verdict for the ports of participants, by source and target. `begins` delays a worker."""
 

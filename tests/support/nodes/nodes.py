@@ -327,6 +327,10 @@ class Cluster:
 RESOURCES = (b"alpha", b"beta", b"gamma")
 
 
+async def idle(_cluster: Cluster, world: World, _participant: Participant) -> None:
+    await world.future()
+
+
 async def enter(world: World, participant: Participant) -> NativeLockspace:
     """Into the lockspace, after some attempts that are given up half way."""
     while True:

@@ -8,11 +8,7 @@ from corral.node.answers.causes import cause_of_node
 from corral.node.fencing.agents.service import FenceAgents
 from corral.node.membership.agreement import Agreement
 from tests.simulator import harness
-from tests.support.nodes.nodes import Cluster
-
-
-async def idle(_cluster, world, _participant):
-    await world.future()
+from tests.support.nodes.nodes import Cluster, idle
 
 
 @pytest.mark.slow

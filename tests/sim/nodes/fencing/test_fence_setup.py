@@ -7,7 +7,7 @@ from corral.base.time import SECOND
 from corral.node.fencing.host import FencingHost
 from tests.simulator import harness
 from tests.support.forms import sized
-from tests.support.nodes.nodes import Cluster
+from tests.support.nodes.nodes import Cluster, idle
 from tests.support.plants.beside import caught_by
 
 
@@ -22,10 +22,6 @@ class Edited(Cluster):
 
     def problems(self):
         return {number: "".join(node.parts.fencing.watch.problems) for number, node in self.oracle.living().items()}
-
-
-async def idle(_cluster, world, _participant):
-    await world.future()
 
 
 async def a_table_is_edited_on_one_node(sim):
