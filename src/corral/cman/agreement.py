@@ -21,7 +21,7 @@ from typing import Final, NamedTuple, final
 from msgspec.structs import replace
 
 from corral.base.ids import NO_VIEW, NODE_MAX, NodeId, NodeIncarnation, ViewId
-from corral.base.time import FOREVER, Instant
+from corral.base.time import FOREVER, Instant, Nanoseconds
 from corral.base.view import QuorumRecord, View
 from corral.cman.quorum import CONFIGURATION_MAX, NODES_MAX, admits, standing
 from corral.cman.state import ACCEPTED_MAX
@@ -60,6 +60,9 @@ class ViewAttempt:
         self.promises: dict[NodeId, Promise] = {}
         self.proposal: Propose | None = None  # set while the second phase runs
         self.accepts: set[NodeId] = set()
+        self.leaves_out_slow_node = False  # This is decided at the start, because the node may be back later.
+        self.began_at: Instant = 0
+        self.own_write_ns: Nanoseconds = 0  # The own promise took this long, and the own acceptance may take as long.
         self.due: Instant = FOREVER
 
     def missing(self) -> list[NodeId]:

@@ -17,6 +17,7 @@ CMAN-5   If a quorate view was installed, every quorate view with a higher epoch
          incarnation that an installed quorate view leaves out is in no later one.
 CMAN-9   A node without memory is not counted in any quorum, and gets memory from an installed quorate view only.
 CMAN-29  A link outlasts its session by at most `recover`, and by at most `detect` once this node needs another view.
+CMAN-31  State disks that stall during a change of the view cost no member, if all of them stall and return together.
 """
 
 from typing import Final, NamedTuple, final
@@ -161,18 +162,22 @@ class MembershipEngine:
             local.join_now()
         elif isinstance(event, KeyRemoved):
             local.key_removed()
-        if local.record is not self._record:
-            self._record = local.record
-            self._peers.nodes = quorum.known_nodes(self.nodes, local.record)
+        self._follow_record()
         local.timers(now)
         local.keep_needed()
         self._answer_prepare(now)
         self._proposer.advance(now)
+        self._follow_record()
         if self._outlasting and (local.stopped or local.broken or local.leaving or self._proposer.wanted):
             self._stop_outlasting()
         if local.stopped:
             self._proposer.changes.rest.stopped(now)
         local.report_flags()
+
+    def _follow_record(self) -> None:
+        if self._local.record is not self._record:
+            self._record = self._local.record
+            self._peers.nodes = quorum.known_nodes(self.nodes, self._record)
 
     def _answer_prepare(self, now: Instant, *, at_once: bool = False) -> None:
         if self._doubted is not None:
@@ -318,6 +323,8 @@ class MembershipEngine:
             return "for its restart as a new incarnation" if local.excluded else "for its end"
         if local.on_probation:
             return "until its links have been whole for `recover`"
+        if attempt is not None and not attempt.missing():
+            return "for a late answer of a node with a slow state disk"
         if attempt is not None:
             phase = "promise" if attempt.proposal is None else "acceptance"
             return f"for the {phase} of nodes {','.join(map(str, attempt.missing()))}"

@@ -7,6 +7,11 @@ coordinator without progress for `patience`, nor a member that fails to answer t
 A newcomer waits for `settle`, because others may follow, and while a fence agent works on its node. Both waits run at
 the same time. If each agent restarted the first one, a node whose fencing fails again and again would never join,
 although its return ends that fencing.
+
+A missing answer can also mean that the state disks of all nodes are busy, as on hosts that boot from one array. The
+messages of a coordinator leave only after its own write, so the time of that write does not count against the members.
+And a view without a node whose disk may just have returned waits for `reprieve` after the last promise. That happens
+once for each view, because a disk that stays slow would use each reprieve.
 """
 
 from functools import partial
@@ -60,6 +65,7 @@ class Proposer:
         self._started_at: Final = now
         self._misses: dict[NodeId, int] = {}
         self._failures = 0  # failed attempts since the last installed view
+        self._has_reprieved = False  # since the last installed view
         self._retry_at: Instant = now
         self._wanted_at: Instant = now
         self._expected: tuple[NodeIncarnation, ...] = ()  # `wanted`, if no fence agent worked on any node
@@ -82,12 +88,23 @@ class Proposer:
         if attempt is not None and local.state.promised != attempt.id:
             self.attempt = None  # the coordinator with the lower id has priority
         elif attempt is not None and now >= attempt.due:
-            self._time_out(now, attempt)
+            self._end_phase(now, attempt)
         self._consider(now)
+
+    def _end_phase(self, now: Instant, attempt: ViewAttempt) -> None:
+        if not attempt.promises:
+            attempt.due = now + self._timing.phase_ns  # CMAN-31: The Prepare still waits for the own disk.
+        elif attempt.missing():
+            self._time_out(now, attempt)
+        elif (target := self._target(now)) is not None and target.members != attempt.members:
+            self._abandon(now, at_once=True)  # A node has come back during the reprieve.
+        else:
+            self._propose(now, attempt)
 
     def installed(self) -> None:
         """Starts afresh after this node has installed a view."""
         self._failures = 0
+        self._has_reprieved = False
         self.wanted = self._expected = ()
         self._removals.installed()
 
@@ -268,7 +285,8 @@ class Proposer:
     def _prepare(self, now: Instant, members: tuple[NodeIncarnation, ...], change: Step | None = None) -> None:
         epoch = 1 + max(self._local.state.promised.epoch, self._peers.epoch_seen)
         attempt = ViewAttempt(ViewId(epoch, self._me.node), members, change)
-        attempt.due = now + self._timing.phase_ns
+        attempt.began_at, attempt.due = now, now + self._timing.phase_ns
+        attempt.leaves_out_slow_node = self._leaves_out_slow_node(attempt)
         self.attempt = attempt
         self._local.promise(attempt.id, members)
         self._send_others(attempt, Prepare(epoch, members))
@@ -282,6 +300,8 @@ class Proposer:
         """Adds the promise of this node to its own attempt."""
         attempt = self.attempt
         if attempt is not None and attempt.id.epoch == promise.epoch:
+            attempt.own_write_ns = min(now - attempt.began_at, self._timing.phase_ns)
+            attempt.due = now + self._timing.phase_ns
             self._add(now, attempt, self._me.node, promise)
 
     def promised(self, now: Instant, peer: MemberId, promise: Promise) -> None:
@@ -297,8 +317,23 @@ class Proposer:
 
     def _add(self, now: Instant, attempt: ViewAttempt, node: NodeId, promise: Promise) -> None:
         attempt.promises[node] = promise
-        if not attempt.missing():
+        if attempt.missing():
+            return
+        if attempt.leaves_out_slow_node and not self._has_reprieved:
+            self._has_reprieved = True
+            attempt.due = now + self._timing.reprieve_ns
+        else:
             self._propose(now, attempt)
+
+    def _leaves_out_slow_node(self, attempt: ViewAttempt) -> bool:
+        """Returns whether the attempt leaves out a running member that reports a hanging disk, or that this node has
+        passed over as the coordinator."""
+        newest, peers = self._local.newest, self._peers
+        left_out = () if newest is None else set(newest.members).difference(attempt.members)
+        return any(
+            peers.rows[each.node].flags & HANGING or (each < self._me and each.node in peers.stalled)
+            for each in filter(peers.linked, left_out)
+        )
 
     # --- the second phase: acceptances -----------------------------------------------------------------------------
 
@@ -326,7 +361,7 @@ class Proposer:
         proposal = agreement.proposal_of(attempt, record, self._peers.leavers(), self._peers.counted)
         attempt.proposal = proposal
         attempt.accepts.add(self._me.node)
-        attempt.due = now + self._timing.phase_ns
+        attempt.due = now + attempt.own_write_ns + self._timing.phase_ns
         local.accept(proposal)
         self._send_others(attempt, proposal)
         if not attempt.missing():

@@ -82,6 +82,7 @@ class Timing:
         self.phase_ns = detect_ns
         self.retry_ns = self.heartbeat_ns
         self.patience_ns = 2 * detect_ns
+        self.reprieve_ns = detect_ns // 2
         self.stalled_ns = max(recover_ns, 2 * self.patience_ns)  # It outlasts the wait for the next coordinator.
         self.wait_ns = min(detect_ns, WAIT_MAX)
         self.disk_ns = max(4 * recover_ns, DISK_MIN)
@@ -116,6 +117,7 @@ class Timing:
             ("retry", self.retry_ns, "first pause after a failed agreement; doubled up to detect"),
             ("wait", self.wait_ns, "a node that may not join yet asks again after this long"),
             ("patience", self.patience_ns, "a coordinator that proposes nothing for this long is passed over"),
+            ("reprieve", self.reprieve_ns, "a view without a node whose state disk may be back waits this long for it"),
             ("disk", self.disk_ns, "a node whose state disk is silent for this long is left out if there is a quorum"),
             ("shaky_after", self.shaky_after_ns, "a link with a gap or a round trip this long counts against its ends"),
             (

@@ -78,7 +78,6 @@ class Cluster(cman_cluster.Cluster):
 
     def end_faults(self):
         super().end_faults()
-        self.ambush = None
         for node in self.nodes.values():
             node.lurks = {}
 

@@ -555,6 +555,7 @@ class Cluster(Faults, Checks):
     def end_faults(self) -> None:
         self.calm = True
         self.tell("the faults end")
+        self.ambush = None
         self.cut = set()
         self.fault_loss_ends()
         for node in self.nodes.values():

@@ -174,7 +174,6 @@ class PresenceCluster(Cluster):
         super().resume(node, life)
 
     def afterwards(self) -> None:
-        self.ambush = None
         self.run_until(self.now + 3 * DETECT)  # the last late reports and messages arrive
         if not self.run_until(self.now + LIVENESS_BOUND, self.whole):
             raise Violation("CMAN-11: the whole view has not lasted")

@@ -196,7 +196,8 @@ class Checks:
             require(not again, f"RECOVERY-8: {where}: {entry.member} joined again before its departure had finished")
             self.told.add((round.group, entry.member))
             if before is None:
-                self.check_known(entry.member, view, where)
+                if self.cluster.participants[entry.member].groups.get(round.group) != "leaving":  # It ignores a start.
+                    self.check_known(entry.member, view, where)
                 served[entry.member] = Served(round.id, entry.slot, joined)
                 if joined > 1:
                     self.cluster.count("joined again")

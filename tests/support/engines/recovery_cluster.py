@@ -431,7 +431,8 @@ class Life:
         self.fence_waits = set(victims)
         back = {member.node for member in decision.clean}
         for victim in victims:
-            settled = victim not in self.cluster.checks.owed and not self.cluster.lives[victim].acts
+            life = self.cluster.lives[victim]  # One that runs can still declare its former view active.
+            settled = victim not in self.cluster.checks.owed and not life.acts and not life.runs
             if victim.node in back or settled:
                 self.cluster.settle(victim)
                 self.later(self.cluster.delay, self.told_fenced, victim)

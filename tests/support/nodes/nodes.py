@@ -321,6 +321,13 @@ class Cluster:
         return True
 
 
+def hold_up(sim: Simulation, number: NodeId, store: str, span: int) -> None:
+    """The next write to that log of corrald waits for so long."""
+    state = sim.machines[f"n{number}"].state("corrald")
+    file = state._files[store]
+    file.free_at = max(file.free_at, sim.now) + span
+
+
 # --- the worker ------------------------------------------------------------------------------------------
 
 

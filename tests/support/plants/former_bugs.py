@@ -2,7 +2,6 @@
 
 from typing import NamedTuple
 
-from corral.cman.membership import MembershipEngine
 from corral.dlm.recovery import Recovery
 from corral.gfs.tools.fsck.evidence import lostwrites
 from tests.support.engines import keys_pair
@@ -28,7 +27,6 @@ BUGS = {
     "undone_times_count_as_a_lost_write": Bug(
         "CRASH-FSCK", lostwrites, "_is_newer", "differs_only_in_times(logged, dinode)", "False"
     ),
-    "a_refusal_comes_after_its_phase": Bug("CMAN-11", MembershipEngine, "_received", "phase_ns // 2", "detect_ns"),
     # These two were bugs of a checker and of a workload.
     "allowed_writers_count_as_fenced": Bug("FENCE-14", keys_pair.Host, "go_alone", "pair.barred.discard(self.me)", "0"),
     "a_full_quota_counts_as_a_failure": Bug(

@@ -92,7 +92,7 @@ def test_a_coordinator_that_hangs_is_still_passed_over():
     bench = after_outage(nodes=5)
     connect(bench, 1, 2, 3, 4)
     del bench.engines[1]
-    bench.sleep(REJOIN + TIMING.patience_ns + 2 * TIMING.settle_ns)
+    bench.sleep(REJOIN + TIMING.patience_ns + TIMING.reprieve_ns + 2 * TIMING.settle_ns)
     assert serving(bench) == (2, 3, 4)
 
 

@@ -3,6 +3,7 @@
 import pytest
 
 from corral.api.comm import PeerDown, PeerUp
+from corral.base.engine import TICK
 from corral.base.ids import NodeIncarnation, ViewId
 from corral.base.time import SECOND
 from corral.base.view import View
@@ -261,6 +262,17 @@ def test_a_member_objects_to_the_removal_of_one_that_it_hears_for_up_to_recover(
 @caught_by("CMAN-27", test_a_member_objects_to_the_removal_of_one_that_it_hears_for_up_to_recover)
 def test_plant_members_have_no_opinion(patch):
     patch.setattr(Removals, "objects", lambda *_: False)
+
+
+def test_an_objection_arrives_within_its_phase(monkeypatch):
+    """A later one would count as no answer. Simulations make the phase shorter than `settle`."""
+    bench = Cables().whole()
+    monkeypatch.setattr(TIMING, "phase_ns", TIMING.settle_ns)
+    bench.receive(3, 2, WITHOUT_1)
+    assert not bench.sent(3, Nack)
+    bench.now += TIMING.phase_ns // 2
+    bench.step(3, TICK)
+    assert bench.sent(3, Nack)
 
 
 def test_the_objections_to_a_newcomer_do_not_end():
