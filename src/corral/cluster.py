@@ -171,7 +171,8 @@ class Cluster(_Messaging):
 
     async def fence(self, node: NodeId | str, reason: str = "", *, timeout: Seconds = membership.FENCE_SECONDS) -> None:
         """Has the node with this id or name fenced, and returns when it can do no harm any more. Raises ClusterError if
-        that is refused. After TimedOut the cluster goes on trying. Only root and the user of corrald may call this."""
+        that is refused. After TimedOut the cluster goes on trying if it has left the node out. Only root and the user
+        of corrald may call this."""
         await membership.fence(self._link, node, reason, timeout)
 
     async def fences(self) -> tuple[Fenced, ...]:

@@ -3,10 +3,11 @@ confirmation."""
 
 import asyncio
 import time
+from typing import Final
 
 import click
 
-from corral.asking import answer_to, ask
+from corral.asking import answer_to, ask, connected
 from corral.base.capabilities import Capability
 from corral.base.limits import REASON_MAX
 from corral.base.text import encodable
@@ -20,9 +21,12 @@ from corral.cli.target import (
     acts_through_member,
     asks_member,
 )
+from corral.client.fencing import FenceRequest
 from corral.ipc.answers import FENCE_CHECK, FENCING, FenceSetup, plain
 from corral.real.clock import timestamp
 from corral.real.proc.users import user_name
+
+LEFT_OUT_SECONDS: Final = 30.0
 
 
 @click.group(cls=Commands)
@@ -98,15 +102,18 @@ def ack(socket: str, node: str, reason: str, as_json: bool) -> None:
 @json_option
 @acts_through_member
 def fence_node(socket: str, node: str, reason: str, as_json: bool) -> None:
-    """Fence NODE now. A member is first left out of the cluster; a failed node is fenced without its delay."""
-    asyncio.run(
-        ask(
-            socket,
-            "fence.node",
-            node=nodenames.ask_for(socket, node),
-            reason=_fitted(f"{user_name()}: {reason or 'on request'}"),
-        )
-    )
+    """Fence NODE now. A member is first left out of the cluster; a failed node is fenced without its delay.
+
+    Fails if the node is not left out within 30 s. It may or may not be fenced after that."""
+    victim, why = nodenames.ask_for(socket, node), _fitted(f"{user_name()}: {reason or 'on request'}")
+
+    async def until_left_out() -> None:
+        async with connected(socket) as corrald:
+            request = FenceRequest(corrald.world, corrald, node, why)
+            async with request.within(LEFT_OUT_SECONDS):
+                await request.make(victim, until_fenced=False)
+
+    asyncio.run(until_left_out())
     print_result(
         as_json,
         {"node": node, "fenced": False},

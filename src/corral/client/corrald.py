@@ -55,7 +55,7 @@ class CorraldClient:
 
     def __init__(self, world: World, socket: str, ended: "Callable[[CorraldClient, str], None] | None" = None) -> None:
         self._notify_ended = ended
-        self._world = world
+        self.world = world
         self._socket = socket
         self._end = SocketEnd(f"corrald at {socket}", FROM_CORRALD, TO_CORRALD, self._handle, self._ended)
         self.close: Final = self._end.close
@@ -72,7 +72,7 @@ class CorraldClient:
 
     async def open(self) -> None:
         """Raises ClusterError when no corrald answers there or it refuses."""
-        self._end.attach(await connect(self._world, self._socket, self._end))
+        self._end.attach(await connect(self.world, self._socket, self._end))
         self._end.send(Attach(IPC_VERSION, CLIENT, follows=True))
         self._end.send(Watch())
         await self._attached
@@ -92,7 +92,7 @@ class CorraldClient:
             raise NotMember(self.gone.result())
         check_question(what, arguments)
         self._next += 1
-        answer: asyncio.Future[Any] = self._world.future()
+        answer: asyncio.Future[Any] = self.world.future()
         self._answers[self._next] = answer
         self._end.send(Ask(self._next, what, arguments))
         return await answer

@@ -7,17 +7,17 @@ from typing import Final, Self, final
 
 from corral.api.members import Members, NodeInfo, NodeState
 from corral.base.arguments import check_seconds
-from corral.base.errors import ClusterError, NotMember, TimedOut
+from corral.base.errors import ClusterError, NotMember
 from corral.base.ids import NodeId, NodeIncarnation
 from corral.base.text import quoted
-from corral.base.time import MILLISECOND, Seconds
+from corral.base.time import Seconds
 from corral.base.view import View
+from corral.client.fencing import FenceRequest
 from corral.client.link import Link
 from corral.client.retry import Unreachable
-from corral.ipc.answers import FENCING, MEMBERSHIP, ConfiguredNode, MembershipState
+from corral.ipc.answers import MEMBERSHIP, ConfiguredNode, MembershipState
 
 FENCE_SECONDS: Final = 120.0
-FENCE_POLL_NS: Final = 50 * MILLISECOND
 ABSENT: Final[dict[str, NodeState]] = {"UP": "joining", "COMINGUP": "joining", "NEVERUP": "never up"}
 
 
@@ -82,20 +82,9 @@ async def fence(link: Link, node: NodeId | str, reason: str, timeout: Seconds) -
     if isinstance(node, bool) or not isinstance(node, int | str):
         raise TypeError(f"node is the id or the name of a node, not {type(node).__name__}")
     check_seconds(timeout)
-    progress = "corrald has not confirmed the request"
-    try:
-        async with asyncio.timeout(timeout):
-            victim = _find(await MEMBERSHIP.ask(link), node)
-            state = earlier = await FENCING.ask(link)
-            await link.ask(
-                "fence.node", node=victim, reason=reason or f"process {link.world.process.me.pid} asked for it"
-            )
-            while not any(record.node == victim and record not in earlier.history for record in state.history):
-                progress = f"the request stays: {state.waits_for or '`corral fence status` shows the progress'}"
-                await link.world.sleep_until(link.world.now() + FENCE_POLL_NS)
-                state = await FENCING.ask(link)
-    except TimeoutError:
-        raise TimedOut(f"node {node} is not fenced after {timeout:g} s, and {progress}") from None
+    request = FenceRequest(link.world, link, node, reason or f"process {link.world.process.me.pid} asked for it")
+    async with request.within(timeout):
+        await request.make(_find(await MEMBERSHIP.ask(link), node), until_fenced=True)
 
 
 def _find(status: MembershipState, node: NodeId | str) -> NodeId:

@@ -239,7 +239,7 @@ class LocalMember:
     def keep(self, member: NodeIncarnation, reason: str) -> None:
         """Stops requesting a view without this expelled member."""
         del self._peers.expelled[member.node]
-        if self.view is not None and member in self.view.members:  # otherwise it was left out already
+        if self.newest is not None and member in self.newest.members:  # otherwise it was left out already
             self.out.emit.append(ExpelFailed(member, reason))
 
     # --- sessions and links ----------------------------------------------------------------------------------------
