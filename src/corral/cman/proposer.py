@@ -433,7 +433,8 @@ class Proposer:
                 del self._misses[node]
                 self._peers.stalled[node] = now + self._timing.stalled_ns
         self._abandon(now, at_once=False)
-        self._retry_at = min(self._retry_at, now + self._timing.phase_ns // 2)  # before the others lose `patience`
+        # The next Prepare must arrive before the others lose `patience`, and it first waits for the own disk.
+        self._retry_at = min(self._retry_at, now + max(0, self._timing.phase_ns // 2 - attempt.own_write_ns))
 
     def _abandon(self, now: Instant, *, at_once: bool) -> None:
         """Gives up the attempt. Its members stay stopped, so this node tries again."""

@@ -17,6 +17,7 @@ from tests.simulator.store import SimStore
 from tests.support.forms import sized
 from tests.support.nodes import provided
 from tests.support.nodes.nodes import DETECT, RECOVER, Cluster, hold_up, idle, lock_worker
+from tests.support.nodes.pair import Pair
 from tests.support.plants.beside import caught_by
 
 pytestmark = pytest.mark.slow
@@ -210,8 +211,11 @@ def test_a_coordinator_is_not_passed_over_while_only_the_log_of_its_rounds_stall
     harness.run(1, story)
 
 
-def fenced_beside_slow_disks(monkeypatch: pytest.MonkeyPatch, machines: set[str], each_write: int) -> set[int]:
-    """Node 5 fails, and from then on each write of these machines takes that long. The others must go on in time."""
+def fenced_beside_slow_disks(
+    monkeypatch: pytest.MonkeyPatch, machines: set[str], each_write: int, count: int = 5, hanging: int | None = None
+) -> set[int]:
+    """The last node fails, and from then on each write of these machines takes that long, and the disk of the node
+    `hanging` hangs. The others must go on in time."""
     right, slow, fenced = SimStore._schedule, set(), set()
 
     def schedule(store, operation, free_at):
@@ -219,10 +223,12 @@ def fenced_beside_slow_disks(monkeypatch: pytest.MonkeyPatch, machines: set[str]
         return right(store, operation, max(free_at, store.process.environment.scheduler.now) + extra)
 
     async def story(sim: Simulation) -> None:
-        cluster = Cluster(sim, 5, idle)
+        cluster = Cluster(sim, count, idle)
         await sim.wait_until(4 * SECOND)
         slow.update(machines)
-        sim.machines["n5"].power_cut()
+        if hanging:
+            hold_up(sim, hanging, "cman", 100 * SECOND)
+        sim.machines[f"n{count}"].power_cut()
         await sim.wait_until(sim.now + 2 * DETECT)
         while not (cluster.oracle.fenced and cluster.oracle.nodes[2].active):
             assert sim.now < 4 * SECOND + 3 * RECOVER, "CMAN-11"
@@ -242,3 +248,14 @@ def test_a_coordinator_whose_disk_stays_slow_does_not_stop_the_others(monkeypatc
 @pytest.mark.parametrize("tenths", sized((8,), range(1, 10)))
 def test_nodes_agree_while_each_write_takes_less_than_detect(monkeypatch, tenths: int) -> None:
     assert fenced_beside_slow_disks(monkeypatch, {"n1", "n2", "n3", "n4"}, tenths * DETECT // 10) == {5}
+
+
+@pytest.mark.parametrize("tenths", sized((8,), range(1, 10)))
+def test_a_slow_coordinator_keeps_its_place_while_it_waits_for_a_hanging_member(monkeypatch, tenths: int) -> None:
+    assert fenced_beside_slow_disks(monkeypatch, {"n1"}, tenths * DETECT // 10, count=7, hanging=6) == {6, 7}
+
+
+@pytest.mark.parametrize("change", sized(["join"], CHANGES[:-1]))
+@pytest.mark.parametrize("span", sized([3], [3, 7, 12]))
+def test_the_first_of_two_nodes_goes_on_after_its_disk_has_stalled_in_a_change(change: str, span: int) -> None:
+    harness.run(1, partial(all_stall_in_a_change, 2, change, span * DETECT, 0, kind=Pair))
