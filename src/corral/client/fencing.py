@@ -4,7 +4,10 @@ The cluster keeps such a request once the node is a victim. Before that, it give
 member or the quorum, because a fence long afterwards would surprise the operator. So the caller repeats the request
 for as long as it waits.
 
-Invariant FENCE-33: a request is repeated only while its caller waits, and has not seen the node join again.
+Invariants
+  FENCE-33 A request is repeated only while its caller waits, and has not seen the node join again.
+  FENCE-34 A former fence of the node does not count as the requested one. Its record can appear late, for example in
+           the history that a node receives after it has joined.
 """
 
 import asyncio
@@ -52,21 +55,25 @@ class FenceRequest:
         returns when the node is fenced. Otherwise it returns as soon as the node is out of the cluster and waits for
         its fence. Raises ClusterError if the first request is refused, or the node joins again before its fence."""
         world, corrald = self._world, self._corrald
-        earlier = (await FENCING.ask(corrald)).history
+        earlier = set((await FENCING.ask(corrald)).history)
         meant = None if corrald.view is None else corrald.view.incarnation_of(node)
         await self._send(node)
         repeat_at = world.now() + REPEAT_NS
         while True:
             view = self._active_view()
             state = await FENCING.ask(corrald)
+            victim = next((each for each in state.victims if each.node == node), None)
+            is_member = meant is not None and corrald.view is not None and corrald.view.incarnation_of(node) == meant
+            if victim or is_member:
+                earlier.update(each for each in state.history if each.incarnation != meant)  # FENCE-34
             if any(record.node == node and record not in earlier for record in state.history):
                 return
-            if victim := next((each for each in state.victims if each.node == node), None):
+            if victim:
                 if not until_fenced:
                     return
                 self._progress = f"the request stays: {state.waits_for or victim.waits_for}"
             elif view is None or view != self._active_view():
-                self._progress = AGREEING
+                self._progress = f"the cluster is busy: {state.waits_for}" if state.victims else AGREEING
             elif view.incarnation_of(node) not in (None, meant):
                 raise ClusterError(f"node {self._name} has joined again before its fence; ask again to fence it now")
             elif world.now() >= repeat_at:

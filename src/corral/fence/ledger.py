@@ -45,18 +45,17 @@ class Ledger:
         return True
 
     def forget(self, victim: NodeIncarnation) -> None:
-        """Forgets the facts of a victim. This is for incarnation 0 only, because the node may have started again
-        since."""
+        """Forgets the fence of a victim that may run again. It also leaves the history, because programs would take a
+        record that appears there for a new fence (FENCE-34)."""
         self._facts.pop(victim, None)
+        self._history.pop(victim, None)
 
     def joined(self, members: Iterable[NodeIncarnation]) -> None:
-        """Forgets the fences of the members of a round, also in the history, from which programs learn that a host is
-        off. The others fence a newcomer that has missed the proposal of its first view. If it still runs, a version
-        without Capability.FENCED_JOINS joins with the same incarnation."""
+        """Forgets the fences of the members of a round. The others fence a newcomer that has missed the proposal of its
+        first view. If it still runs, a version without Capability.FENCED_JOINS joins with the same incarnation."""
         self._members = frozenset(members)
         for member in self._members:
-            self._facts.pop(member, None)
-            self._history.pop(member, None)
+            self.forget(member)
 
     def recall(self, facts: list[VictimDone]) -> None:
         """Adds history, such as that from before this node joined. It spares no victim its fence."""

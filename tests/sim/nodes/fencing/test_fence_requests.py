@@ -1,4 +1,4 @@
-"""A program asks for the fence of a member, and something else happens before the view without that member."""
+"""A program asks for the fence of a node, and something else happens before that fence has ended."""
 
 from collections.abc import Awaitable, Callable
 from typing import NamedTuple
@@ -10,6 +10,7 @@ from corral.base.errors import ClusterError, TimedOut
 from corral.base.time import SECOND
 from corral.base.view import View
 from corral.client.fencing import FenceRequest
+from corral.fence.ledger import Ledger
 from tests.simulator import harness
 from tests.simulator.simulation import Simulation
 from tests.support.nodes.nodes import PATHS, Cluster, hold_up, idle
@@ -97,3 +98,59 @@ def test_plant_a_request_is_repeated_for_any_incarnation(patch: pytest.MonkeyPat
         return view and View(view.id, view.members[:2], view.quorate)
 
     patch.setattr(FenceRequest, "_active_view", without_node_3)
+
+
+def three_fences_of_a_node_that_has_left() -> list[tuple[bool, list]]:
+    """Each such fence is for any incarnation, so the next one replaces it. Node 1 restarts after the first one, and so
+    knows that only as history. Returns for each call whether node 4 is on after it, and the new fences at its start."""
+
+    async def story(sim: Simulation) -> None:
+        async def program(world) -> None:
+            connection = clusters.Cluster(PATHS.socket)
+            await connection._open_in(world)
+            earlier, call = await connection.fences(), world.spawn(connection.fence(4), "fence")
+            await world.sleep_until(world.now() + SECOND // 100)
+            during = [each for each in await connection.fences() if each not in earlier]
+            await call
+            results.append((sim.machines["n4"].powered, during))
+
+        async def restart(number: int, *, is_fenced: bool) -> None:
+            node = cluster.oracle.nodes[number]
+            node.world.spawn(node.leave(), "leave")
+            await sim.wait_until(sim.now + SECOND)
+            if is_fenced:
+                sim.machines["n1"].start("program", program)
+                await sim.wait_until(sim.now + 7 * SECOND)
+            cluster.relaunch()
+            await sim.wait_until(sim.now + 4 * SECOND)
+            assert cluster.settled()
+
+        cluster = Cluster(sim, 4, idle)
+        await sim.wait_until(4 * SECOND)
+        for number in (4, 1, 4, 4):
+            await restart(number, is_fenced=number == 4)
+
+    results = []
+    harness.run(1, story)
+    return results
+
+
+def test_a_former_fence_does_not_appear_again_during_the_next_one() -> None:
+    assert three_fences_of_a_node_that_has_left() == [(False, [])] * 3, "FENCE-34"
+
+
+def forget_only_the_fact(self, victim) -> None:
+    """A released corrald does this."""
+    self._facts.pop(victim, None)
+
+
+@caught_by("FENCE-34", test_a_former_fence_does_not_appear_again_during_the_next_one)
+def test_plant_a_former_fence_stays_in_the_history(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Ledger, "forget", forget_only_the_fact)
+
+
+def test_a_program_waits_for_its_fence_although_a_former_one_appears(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Ledger, "forget", forget_only_the_fact)
+    is_on, during = three_fences_of_a_node_that_has_left()[-1]
+    assert during
+    assert not is_on, "FENCE-34"
