@@ -12,7 +12,7 @@ BODY ?= mounts.shared
 SEED ?= 1
 SECONDS ?= $(if $(filter fuzz,$(MAKECMDGOALS)),60,600)
 
-.PHONY: help install check lint types layers unit test test-changed test-engines test-nodes test-slow test-kernels test-year test-repair packages test-tools test-wheel test-wheel-nodes test-wheel-engines test-rare test-lowest test-newest stories budgets costs sim campaign campaign-report dlm-model plants fuzz demo interrupts linear oracle providers soak test-compiled test-installed test-deb test-versions test-clusters test-san test-san-all test-san-kernel bench bench-dlm bench-group bench-ports bench-peers bench-vm bench-lockpeers bench-growth bench-restarts bench-ha bench-diff deb rpm site system clean
+.PHONY: help install check lint types layers unit test test-changed test-engines test-nodes test-slow test-year test-repair packages test-tools test-wheel test-wheel-nodes test-wheel-engines test-rare test-oldest stories budgets costs sim campaign campaign-report dlm-model plants fuzz demo interrupts linear oracle providers soak test-compiled test-installed test-deb test-clusters test-san test-san-all test-san-kernel bench bench-dlm bench-group bench-ports bench-peers bench-vm bench-lockpeers bench-growth bench-restarts bench-ha bench-diff deb rpm site system clean
 
 help:  ## this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 16
@@ -72,9 +72,7 @@ test-nodes: $(STAMP)
 test-slow: $(STAMP)  ## the slow tests of the engines: simulations, planted bugs, fuzzing, costs
 	$(PYTEST) -n 2 --dist worksteal --timeout 3600 -m "slow$(NOT_WHEEL)" $(ENGINES)
 
-test-rare: test-kernels test-lowest  ## the slow tests of subjects that seldom change; continuous integration leaves them out
-
-test-kernels: $(STAMP)  ## the slow tests with Linux's DLM and TIPC, in user-mode kernels, and with guestmount
+test-rare: $(STAMP)  ## the slow tests with Linux's DLM and TIPC, and with guestmount; they seldom change, so continuous integration leaves them out
 	$(PYTEST) -n 2 --dist worksteal -m slow $(KERNELS)
 
 .PHONY: test-clones test-direct
@@ -128,12 +126,8 @@ test-installed: $(STAMP)  ## corral installed from a git URL, a wheel, a source 
 test-deb: $(STAMP)  ## the Debian package, installed in an empty Debian, upgraded and removed (root; needs a mirror of Debian)
 	$(BIN)/pytest tests/installed/test_debian.py
 
-test-versions: $(STAMP)  ## unit tests with the lowest and the newest versions of the libraries, on the oldest and the newest Python here: TESTS="tests/unit/..."
-	$(BIN)/python -m tests.versions lowest $(TESTS)
-	$(BIN)/python -m tests.versions newest $(TESTS)
-
-test-lowest test-newest: $(STAMP)
-	$(BIN)/python -m tests.versions $(@:test-%=%) --short
+test-oldest: $(STAMP)  ## the tests that use the libraries, on Python 3.11: [LONG=1 for all unit tests] [TESTS="tests/unit/..."]
+	$(BIN)/python -m tests.oldest $(TESTS)
 
 budgets: $(STAMP)  ## the CPU time of each folder of tests beside its budget, from the file that CORRAL_TIMES has named during the tests
 	$(BIN)/python -m tests.support.durations $(CORRAL_TIMES)

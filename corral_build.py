@@ -223,7 +223,7 @@ IN_C = [
 ]
 
 # mypyc checks types before it compiles. The compiled modules import msgspec alone; no other library is needed for that.
-COMPILER = ["mypy>=1.11", "msgspec>=0.18.6"]
+COMPILER = ["mypy>=2.5", "msgspec>=0.23"]
 # mypy follows the imports into the rest of corral, whose libraries a build environment lacks. It is also less strict
 # than `make types`, because a newer mypy may find more, which is no reason to build nothing.
 MYPY_OPTIONS = ["--config-file=", "--ignore-missing-imports", "--follow-imports=silent"]

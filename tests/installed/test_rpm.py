@@ -1,7 +1,6 @@
 """The RPM, built and installed with its scripts. Its system is an empty Debian, so its dependencies are only listed."""
 
 import shutil
-import sys
 from pathlib import Path
 
 import pytest
@@ -12,7 +11,8 @@ from tests.support.forms import LONG
 
 __all__ = ["empty"]  # a fixture
 
-TOOLS = ("rpmbuild", "mmdebstrap")
+TOOLS = ("rpmbuild", *builds.DEBIAN_TOOLS)
+PYTHON = Path("/usr/bin/python3").resolve()
 
 pytestmark = [
     pytest.mark.slow,
@@ -26,7 +26,8 @@ pytestmark = [
 @pytest.fixture(scope="module")
 def package(tmp_path_factory: pytest.TempPathFactory) -> Path:
     directory = tmp_path_factory.mktemp("rpm")
-    run(sys.executable, builds.ROOT / "rpm/build.py", directory, builds.wheel())
+    (wheel,) = builds.debian().parent.glob("*.whl")  # It is compiled for the Python of the system.
+    run(PYTHON, builds.ROOT / "rpm/build.py", directory, wheel)
     return next(directory.glob("corral-*.rpm"))
 
 
@@ -38,7 +39,7 @@ def test_it_needs_only_its_python_and_the_base_system(empty: Machine, package: P
     required = {line.split("(")[0].split()[0] for line in rpm(empty, "-qp", "--requires", package).splitlines()}
     required.remove("config")  # A package with a file of configuration requires its own version.
     others = {name for name in required if not name.startswith(("lib", "ld-linux", "rpmlib", "rtld"))}
-    assert others == {"/bin/sh", f"/usr/bin/python3.{sys.version_info.minor}", "util-linux"}
+    assert others == {"/bin/sh", str(PYTHON), "util-linux"}
     assert ".so" not in rpm(empty, "-qp", "--provides", package)
 
 

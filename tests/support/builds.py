@@ -43,7 +43,7 @@ def _files(*places: str) -> list[str]:
     return [name for name in subprocess.check_output(command, text=True).splitlines() if (ROOT / name).exists()]
 
 
-def _place(kind: str, sources: list[str], options: str = "") -> Path:
+def _place(kind: str, sources: list[str], options: str) -> Path:
     digest = hashlib.sha256((sys.version + options).encode())
     for name in sources:
         digest.update(name.encode() + hashlib.sha256((ROOT / name).read_bytes()).digest())
@@ -71,17 +71,11 @@ def _build_wheel(source: str, directory: str, *, pure: bool) -> None:
 
 
 def wheel(*, pure: bool = False) -> Path:
-    """Returns a wheel whose engines are compiled, unless `pure` is set or this machine has no C compiler. If the
-    Debian package is built already, and for this minor version of Python, its wheel saves a second compilation."""
+    """Returns a wheel whose engines are compiled, unless `pure` is set or this machine has no C compiler."""
     sources = _files(*WHEEL_SOURCES)
     pure = pure or os.environ.get("CORRAL_PURE", "0") not in ("", "0")
 
     def build(directory: str) -> None:
-        tag = f"cp{sys.version_info.major}{sys.version_info.minor}"
-        if not pure and (ready := [*_place("debian", _files(*DEBIAN_SOURCES)).glob(f"*-{tag}-{tag}{sys.abiflags}-*")]):
-            os.makedirs(directory)
-            shutil.copy(ready[0], directory)
-            return
         with tempfile.TemporaryDirectory(prefix="corral-wheel-") as tree:
             for name in sources:
                 Path(tree, name).parent.mkdir(parents=True, exist_ok=True)
@@ -167,7 +161,8 @@ def can_build_debian() -> bool:
 
 
 def debian() -> Path:
-    """Returns the Debian package, which is compiled for Debian's Python, with Debian's flags."""
+    """Returns the Debian package, which is compiled for Debian's Python, with Debian's flags. Its wheel lies beside
+    it."""
 
     def build(directory: str) -> None:
         Path(directory).parent.mkdir(exist_ok=True)
@@ -177,4 +172,4 @@ def debian() -> Path:
 
 
 if __name__ == "__main__":
-    print(*([debian()] if can_build_debian() else []), wheel(), wheel(pure=True), sep="\n")
+    print(wheel(), wheel(pure=True), *([debian()] if can_build_debian() else []), sep="\n")

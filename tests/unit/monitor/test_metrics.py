@@ -389,8 +389,9 @@ def test_a_busy_server_says_so(tmp_path):
         thread = Thread(target=server.serve_forever)
         thread.start()
         try:
-            with pytest.raises(urllib.error.HTTPError, match="503"):
+            with pytest.raises(urllib.error.HTTPError, match="503") as raised:
                 urllib.request.urlopen(f"http://127.0.0.1:{server.server_port}/metrics", timeout=20)
+            raised.value.close()
         finally:
             server.shutdown()
             thread.join()

@@ -48,7 +48,7 @@ class WrongBase(ClusterError):
 
 def frame(message: Message) -> bytes:
     """Any thread may call this."""
-    packed = zstd.compress(msgspec.msgpack.encode(message), options=OPTIONS)
+    packed: bytes = zstd.compress(msgspec.msgpack.encode(message), options=OPTIONS)
     return len(packed).to_bytes(4, "big") + packed
 
 
