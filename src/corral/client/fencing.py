@@ -53,7 +53,7 @@ class FenceRequest:
     async def make(self, node: NodeId, *, until_fenced: bool) -> None:
         """Asks for the fence of `node`, and repeats that if the cluster gives the request up. With `until_fenced`, it
         returns when the node is fenced. Otherwise it returns as soon as the node is out of the cluster and waits for
-        its fence. Raises ClusterError if the first request is refused, or the node joins again before its fence."""
+        its fence. Raises ClusterError if the first request is refused, or the node leaves and joins again meanwhile."""
         world, corrald = self._world, self._corrald
         earlier = set((await FENCING.ask(corrald)).history)
         meant = None if corrald.view is None else corrald.view.incarnation_of(node)
