@@ -33,6 +33,7 @@ from corral.ipc.certificates import CERTIFICATE, CertificateState
 from corral.monitor.snapshot import NotKnown, names_in
 from corral.real.atomic import write_file
 from corral.real.clock import timestamp
+from corral.real.paths import exists
 from corral.real.pki.trust import CertificateFiles
 
 if TYPE_CHECKING:
@@ -103,7 +104,7 @@ class Place:
             return
         if init.exists:
             init.follow(config)
-        elif (self.pki / "ca.key").exists():
+        elif exists(self.pki / "ca.key"):
             write_file(self.directory / "cluster.toml", dumps(config).encode(), 0o600)
 
 

@@ -41,6 +41,7 @@ from corral.deploy import changing
 from corral.ipc.changes import RESET
 from corral.real.clock import timestamp
 from corral.real.installation import CONFIGURATION
+from corral.real.paths import exists
 from corral.real.proc.users import user_name
 
 HELP: Final = """\
@@ -290,7 +291,7 @@ def edit(dry_run: bool, target: Target, as_json: bool) -> None:
     finally:
         if applied or not _differs(path, shown):
             path.unlink(missing_ok=True)
-    if path.exists():
+    if exists(path):
         tell(again)
 
 
@@ -407,7 +408,7 @@ def _run_editor(path: Path) -> None:
 
 
 def _differs(path: Path, shown: str) -> bool:
-    return path.exists() and path.read_bytes() != shown.encode()
+    return exists(path) and path.read_bytes() != shown.encode()
 
 
 # --- output ----------------------------------------------------------------------------------------------------------

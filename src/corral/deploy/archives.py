@@ -23,6 +23,7 @@ from corral.deploy.adapters import units as unit
 from corral.deploy.authority import create_authority, create_node
 from corral.deploy.firststate import first_states
 from corral.real.atomic import write_file
+from corral.real.paths import exists
 
 CONFIG: Final = "etc/corral/cluster.toml"
 CERTIFICATES: Final = "etc/corral/pki"
@@ -31,7 +32,7 @@ STATE: Final = "var/lib/corral"
 
 def make(directory: Path, config: ClusterConfig, prefix: str) -> None:
     """Creates all files, or none. Raises ClusterError when the directory is not empty."""
-    if directory.exists() and any(directory.iterdir()):
+    if exists(directory) and any(directory.iterdir()):
         raise ClusterError(f"{directory} is not empty; name a new directory for a new cluster")
     directory.parent.mkdir(parents=True, exist_ok=True)
     new = Path(tempfile.mkdtemp(prefix=f".{directory.name}-", dir=directory.parent))

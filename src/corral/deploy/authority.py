@@ -24,6 +24,7 @@ from corral.base.errors import ClusterError, ConfigurationError
 from corral.base.ids import NAME_MAX, NODE_MAX, NodeId
 from corral.base.text import quoted
 from corral.real.atomic import sync_directory, write_file
+from corral.real.paths import exists
 from corral.real.pki.files import cluster_of, is_signed, read_certificate, read_key
 from corral.real.pki.identity import node_uri
 from corral.real.pki.keyrequest import key_bytes, new_key
@@ -164,7 +165,7 @@ def create_authority(directory: str | Path, cluster: str) -> None:
     authority, home = new_authority(cluster, FIRST), Path(directory)
     home.mkdir(mode=0o700, parents=True, exist_ok=True)
     for name in ("ca.key", "ca.crt"):
-        if (home / name).exists():
+        if exists(home / name):
             raise ConfigurationError(
                 f"{home / name} exists already: this directory has a certificate authority; use it, or move "
                 "ca.crt and ca.key elsewhere (every node then needs a new certificate)"
@@ -179,7 +180,7 @@ def create_node(directory: str | Path, node: NodeId, *, replace: bool = False) -
     certificate = read_authority(files.directory).sign(node, key.public_key())
     if not replace:
         for path in (files.key, files.certificate):
-            if path.exists():
+            if exists(path):
                 raise ConfigurationError(f"{path} exists already: use it, or move it elsewhere to make a new one")
     files.stage(certificate, key_bytes(key))
     files.commit()
@@ -198,7 +199,7 @@ def renew(home: Path, nodes: Iterable[NodeId]) -> None:
                 f"{files.certificate} was not signed by this CA: restore it from its node, or use `corral cert renew`"
             )
         renewed[files.certificate] = authority.extend(old, NODE_YEARS)
-    trusts = {files: files.read_trust() for files in every if files.trust.exists()}
+    trusts = {files: files.read_trust() for files in every if exists(files.trust)}
     authority = extend_authority(home, authority)
     for files, trust in trusts.items():
         extended = msgspec.structs.replace(trust, authorities=authority.replacing(trust.authorities))
@@ -232,7 +233,7 @@ def read_authority(home: Path) -> Authority:
 def next_authority(home: Path) -> Authority | None:
     """Returns the authority of a rotation that has begun in this directory and has not ended."""
     path = home / NEXT
-    if not path.exists():
+    if not exists(path):
         return None
     return Authority(read_certificate(path, "the next authority"), read_key(path, "the key of the next authority"))
 

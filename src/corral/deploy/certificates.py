@@ -34,6 +34,7 @@ from corral.ipc.certificates import CERTIFICATE, INSTALL, REQUEST, CertificateSt
 from corral.monitor.snapshot import NotKnown, ask_nodes
 from corral.mount import processes
 from corral.real.atomic import write_file
+from corral.real.paths import exists
 from corral.real.pki.files import cluster_of, read_certificate
 from corral.real.pki.keyrequest import key_bytes, new_key
 from corral.real.pki.trust import CertificateFiles
@@ -173,7 +174,7 @@ class Certificates:
             if os.path.samefile(state.directory, self._home):
                 return
         files = CertificateFiles(self._home, node)
-        if not files.certificate.exists() or files.certificate.read_bytes() != certificate:
+        if not exists(files.certificate) or files.certificate.read_bytes() != certificate:
             files.key.unlink(missing_ok=True)
             write_file(files.certificate, certificate, 0o644)
 
@@ -281,11 +282,11 @@ class Certificates:
         path, trusted = self._home / "ca.crt", self._trusted()
         if new is not None and new.is_among(trusted):
             return
-        if path.exists():
+        if exists(path):
             key = read_certificate(path, "the certificate of the cluster's CA").public_key()
             own = any(authorities.parse_authority(der).public_key() == key for der in trusted)
         else:
-            own = not (self._home / "ca.key").exists()
+            own = not exists(self._home / "ca.key")
         if not own or (new is not None and cluster_of(new.certificate, path) != self.config.name):
             raise ConfigurationError(
                 f"{self._home} has an authority that cluster {self.config.name} does not trust, and a rotation would "
@@ -330,7 +331,7 @@ def signing_authority(home: Path, trusted: Collection[bytes]) -> Authority:
     new = authorities.next_authority(home)
     if new is not None and new.is_among(trusted):
         return new
-    if not (home / "ca.key").exists():
+    if not exists(home / "ca.key"):
         raise ConfigurationError(
             f"{home / 'ca.key'} does not exist; name the directory of `corral init` with --dir. If that key is lost, "
             "`corral cert rotate` makes a new authority"

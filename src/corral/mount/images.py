@@ -31,6 +31,7 @@ from corral.gfs.tools.mkfs import RGRP_MIN, Made
 from corral.gfs.tools.mkfs import format as make
 from corral.real.disk.claim import may_have_writer
 from corral.real.disk.device import is_read_only, may_be_shared
+from corral.real.paths import exists
 from corral.real.world import RealWorld
 
 T = TypeVar("T")
@@ -133,7 +134,7 @@ def mkfs(
     try:
         # A member of the group `disk` may format a LUN, but that user must not own it on every host.
         owner = (0, 0) if os.geteuid() == 0 or path.is_block_device() else (os.geteuid(), os.getegid())
-        if path.exists():
+        if exists(path):
             return on_disk(path, work, tell, writes=True)
         if size is None:
             raise ClusterError(f"{path} does not exist; give --size to create an image")

@@ -2,7 +2,7 @@
 
 A *subject* is the guest or the directory of which snapshots are made. This package needs neither libvirt nor a service,
 and uses only the public API. `corral.guests` is built on its modules. Other packages use only the names below, and
-`operations` and `replicas.operations`, which have the work of `corral snapshot`. SNAP-1 to SNAP-7 are invariants
+`operations` and `replicas.operations`, which have the work of `corral snapshot`. SNAP-1 to SNAP-8 are invariants
 (docs/internals/invariants.md).
 
     pure       `inventory` and `definition` describe a guest, and `editing` and `identity` change its XML;
@@ -12,7 +12,7 @@ and uses only the public API. `corral.guests` is built on its modules. Other pac
     restores   `restoring` replaces the files, and `directory_restore` drives it for a directory; `restore_notes`
                records how far it has come; `room` handles a lack of space, and `aside` then keeps the replaced files;
                `history` sends a guest back in time
-    tools      `chains`, `durable`, `owners`, `qcow2` and `sparse` handle single files
+    tools      `chains`, `durable`, `owners`, `paths`, `qcow2` and `sparse` handle single files
     replicas   sends snapshots to other machines, and receives them there; it has its own terms
 """
 

@@ -22,6 +22,7 @@ from corral.snapshots.draft import Source
 from corral.snapshots.durable import rename_exclusively
 from corral.snapshots.manifest import Consistency, Item, Manifest, next_order
 from corral.snapshots.owners import owner_of
+from corral.snapshots.paths import lexists, matching
 from corral.snapshots.subject import IMMUTABLE, Pinned, Subject, flags_of, opened, sync
 
 PREFIX: Final = "aside-"
@@ -69,11 +70,11 @@ def leave(subject: Subject, former: Manifest, replaced: Collection[str]) -> None
         (target := subject.path_of(former, item)).parent.mkdir(0o700, parents=True, exist_ok=True)
         with subject.pinned(item.path) as place:
             kept = _path(subject, former, item)
-            if item.path in replaced and not os.path.lexists(kept) and os.lstat(place).st_nlink == 1:
+            if item.path in replaced and not lexists(kept) and os.lstat(place).st_nlink == 1:
                 kept.parent.mkdir(0o700, parents=True, exist_ok=True)
                 os.rename(place, kept)
-            if os.path.lexists(kept):
-                if not stat.S_ISREG((status := kept.lstat()).st_mode) or status.st_nlink != 1 or os.path.lexists(place):
+            if lexists(kept):
+                if not stat.S_ISREG((status := kept.lstat()).st_mode) or status.st_nlink != 1 or lexists(place):
                     raise ClusterError(f"another program has replaced {place}; try again")
                 os.link(kept, target)
                 size = status.st_size
@@ -88,7 +89,7 @@ def leave(subject: Subject, former: Manifest, replaced: Collection[str]) -> None
 
 def cloned(subject: Subject, former: Manifest) -> set[str]:
     """Returns the paths of the files that `leave` has only cloned, and has not moved away from their places."""
-    return {item.path for item in former.items if not os.path.lexists(_path(subject, former, item))}
+    return {item.path for item in former.items if not lexists(_path(subject, former, item))}
 
 
 def bring_back(subject: Subject, former: Manifest, make_directory: Callable[[Pinned], None]) -> None:
@@ -97,7 +98,7 @@ def bring_back(subject: Subject, former: Manifest, make_directory: Callable[[Pin
         subject.delete(former.id)
     subject.sweep()  # A file with two names could not enter the quota of its directory.
     for item in former.items:
-        if os.path.lexists(kept := _path(subject, former, item)):
+        if lexists(kept := _path(subject, former, item)):
             with subject.pinned(item.path, make_directory) as place:
                 try:
                     rename_exclusively(kept, place)
@@ -134,4 +135,4 @@ def _remove_directories(subject: Subject, former: Manifest) -> None:
 
 def directories_of(subject: Subject) -> list[Path]:
     """Returns the directories with files that have left their places. This needs no lock."""
-    return [each for _, place in subject.places() for each in sorted(place.glob(f"{PREFIX}*"))]
+    return [each for _, place in subject.places() for each in matching(place, f"{PREFIX}*")]

@@ -13,6 +13,7 @@ from pathlib import Path
 from corral import ClusterError
 from corral.snapshots import qcow2
 from corral.snapshots.manifest import Item, Manifest
+from corral.snapshots.paths import is_symlink
 from corral.snapshots.subject import Subject, sync
 
 
@@ -48,7 +49,7 @@ def link_other_datastores(subject: Subject, manifest: Manifest) -> None:
             if below.backing not in items:
                 break
             below = items[below.backing]
-            if below.datastore != overlay.datastore and not (link := part / below.path).is_symlink():
+            if below.datastore != overlay.datastore and not is_symlink(link := part / below.path):
                 link.parent.mkdir(0o700, parents=True, exist_ok=True)
                 target = os.path.realpath(subject.path_of(manifest, below))
                 link.symlink_to(os.path.relpath(target, link.parent.resolve()))

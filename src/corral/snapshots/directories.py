@@ -15,6 +15,7 @@ from corral import ClusterError
 from corral.snapshots import aside, restore_notes, restoring, retention
 from corral.snapshots.draft import FILES_MAX, Draft, Source
 from corral.snapshots.manifest import Manifest
+from corral.snapshots.paths import all_below, exists, is_dir, is_file
 from corral.snapshots.restore_notes import Exchange, Outcome
 from corral.snapshots.subject import GUEST, MIXED, OF_CORRAL, Subject
 
@@ -177,7 +178,7 @@ def _state_of_files(subject: Subject) -> Outcome | None:
     if "done" in concluded or (replaced := restoring.has_replaced(subject, note)) == {True}:
         return "done"
     if isinstance(note, Exchange):
-        has_left = replaced or any(it.is_file() for top in aside.directories_of(subject) for it in top.rglob("*"))
+        has_left = replaced or any(is_file(it) for top in aside.directories_of(subject) for it in all_below(top))
         return "mixed" if has_left else "undone"
     return "undone" if "undone" in concluded or replaced <= {False} else "mixed"
 
@@ -205,10 +206,10 @@ def lock(subject: Subject) -> bool:
 def create(subject: Subject, name: str, rule: retention.Rule | None, before: str, after: str) -> list[str]:
     """Makes a snapshot. The shell commands `before` and `after` run around its last step, and `after` also follows a
     failure of that step or of `before`. There is no snapshot if either fails."""
-    if not subject.original().is_dir():
+    if not is_dir(subject.original()):
         raise ClusterError("it is no directory")
     if not lock(subject):
-        mixed = (place / MIXED for _, place in subject.places() if (place / MIXED).exists())
+        mixed = (place / MIXED for _, place in subject.places() if exists(place / MIXED))
         notes = " ".join(map(str, (*restore_notes.notes(subject), *mixed, *subject.restore_marks())))
         raise ClusterError(
             f"a restore of it was interrupted; repeat `corral snapshot restore`, or accept its files as they are by "

@@ -16,6 +16,7 @@ from corral.snapshots import aside, restore_notes, restore_plan, restoring, room
 from corral.snapshots.directories import SIGNALS, is_being_restored, left_as, lock, of_earlier, take
 from corral.snapshots.draft import Draft, Source
 from corral.snapshots.manifest import Manifest
+from corral.snapshots.paths import is_dir, is_file, lexists
 from corral.snapshots.restore_plan import Plan
 from corral.snapshots.subject import MIXED, Pinned, Subject, opened
 
@@ -37,9 +38,9 @@ def _files_in(top: Path) -> Iterator[str]:
 def _plan(
     subject: Subject, manifest: Manifest, asked: Collection[str], *, discards: bool, is_stored: bool = True
 ) -> Plan:
-    if not (top := subject.original()).is_dir():
+    if not is_dir(top := subject.original()):
         raise ClusterError("it is no directory any more; make it again, with its owner and its permissions")
-    missing = {each.path for each in manifest.items if not os.path.lexists(subject.original(each.path))}
+    missing = {each.path for each in manifest.items if not lexists(subject.original(each.path))}
     missing |= {each.link for each in manifest.items if each.link and not os.path.exists(each.link)}
     newer = sorted({*islice(_files_in(top), LISTED_MAX)} - {each.path for each in manifest.items})
     shown = [each if each.isprintable() else ascii(each) for each in newer]
@@ -105,7 +106,7 @@ def restore(
 
 
 def _check(subject: Subject, require_unused: Callable[[Sequence[Path]], None], paths: Collection[str]) -> None:
-    require_unused([subject.original(path) for path in paths if subject.original(path).is_file()])
+    require_unused([subject.original(path) for path in paths if is_file(subject.original(path))])
 
 
 def _end(subject: Subject, check: Callable[[Collection[str]], None], only: Collection[str] = ()) -> bool:
@@ -129,7 +130,7 @@ def resume(subject: Subject, require_unused: Callable[[Sequence[Path]], None], t
         if lock(subject) or restore_notes.is_mixed(subject) or (note := restore_notes.pending(subject)) is None:
             return
         tell(f"the restore of the snapshot {note.snapshot} was interrupted, so this command first ends it")
-        if not subject.original().is_dir() or (
+        if not is_dir(subject.original()) or (
             isinstance(note, restore_notes.Exchange) and note.former.generation != subject.generation()
         ):
             raise ClusterError("its directory was removed since")
@@ -147,7 +148,7 @@ def _require_saved(subject: Subject, note: restore_notes.Restore, check: Callabl
     be unused, and equal to its clone in the snapshot that the restore has made first."""
 
     def versions() -> list[tuple[int, int]]:
-        files = (each.lstat() for each in map(subject.original, note.paths) if os.path.lexists(each))
+        files = (each.lstat() for each in map(subject.original, note.paths) if lexists(each))
         return [(each.st_ino, each.st_ctime_ns) for each in files]
 
     check(note.paths)
@@ -165,7 +166,7 @@ def _require_saved(subject: Subject, note: restore_notes.Restore, check: Callabl
 
 def _is_equal(file: int, place: Pinned, clone: Path | None) -> bool:
     """Returns whether an open file has the content of `clone`. It reads only the ranges that they do not share."""
-    if clone is None or not clone.is_file() or clone.stat().st_size != os.fstat(file).st_size:
+    if clone is None or not is_file(clone) or clone.stat().st_size != os.fstat(file).st_size:
         return False
     with opened(clone) as other:
         ranges = changed_ranges(clone, Pinned(f"/proc/self/fd/{file}", place.shown))
@@ -238,7 +239,7 @@ def _complete(
 
 def _sources(subject: Subject, paths: Collection[str]) -> list[Source]:
     (datastore,) = subject.mounts
-    return [Source(each, datastore) for each in sorted(paths) if subject.original(each).is_file()]
+    return [Source(each, datastore) for each in sorted(paths) if is_file(subject.original(each))]
 
 
 def _title(subject: Subject) -> str:

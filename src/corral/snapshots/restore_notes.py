@@ -16,6 +16,7 @@ from corral import ClusterError
 from corral.snapshots import aside
 from corral.snapshots.definition import Definition, digest
 from corral.snapshots.manifest import Manifest, Relative, decode
+from corral.snapshots.paths import exists, matching
 from corral.snapshots.subject import (
     MIXED,
     NOTE,
@@ -72,7 +73,7 @@ class Unfinishable(ClusterError):
 
 def notes(subject: Subject) -> list[Path]:
     """Returns the note of a restore that has not ended, if there is one. This needs no lock."""
-    return [place / NOTE for _, place in subject.places() if (place / NOTE).exists()]
+    return [place / NOTE for _, place in subject.places() if exists(place / NOTE)]
 
 
 def pending(subject: Subject) -> Restore | None:
@@ -135,7 +136,7 @@ def _scope_of(paths: Collection[str]) -> str:
 
 
 def _scopes(subject: Subject) -> list[Path]:
-    return [each for _, place in subject.places() for each in place.glob(f"{MIXED}-*")]
+    return [each for _, place in subject.places() for each in matching(place, f"{MIXED}-*")]
 
 
 def mix(subject: Subject, paths: Collection[str] = ()) -> None:
@@ -149,7 +150,7 @@ def mix(subject: Subject, paths: Collection[str] = ()) -> None:
 
 
 def is_mixed(subject: Subject) -> bool:
-    return any((place / MIXED).exists() for _, place in subject.places())
+    return any(exists(place / MIXED) for _, place in subject.places())
 
 
 def conclude(subject: Subject, *, is_done: bool, only: Collection[str] = ()) -> None:
@@ -180,7 +181,7 @@ def last_restore(
     try:
         if (note := pending(subject)) and note.id != concluded:
             restore_id, name, outcome = note.id, note.snapshot, "undoing" if note.inodes is None else "completing"
-        elif any((place / STAGED).exists() for _, place in subject.places()):
+        elif any(exists(place / STAGED) for _, place in subject.places()):
             outcome = "done"
     except FileNotFoundError:
         pass  # The restore has just ended.

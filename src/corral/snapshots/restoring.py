@@ -26,6 +26,7 @@ from corral.snapshots.definition import Definition
 from corral.snapshots.durable import rename_exclusively, write_durably
 from corral.snapshots.manifest import BEFORE_RESTORE, Manifest, Owner, encode
 from corral.snapshots.owners import give
+from corral.snapshots.paths import is_file, lexists
 from corral.snapshots.restore_notes import Exchange, Restore, Unfinishable, mix, note_staged, notes, pending
 from corral.snapshots.room import lacks_space, patiently
 from corral.snapshots.subject import (
@@ -104,7 +105,7 @@ def stage(
     for index, item in enumerate(items):
         with subject.pinned(paths[index], make_directory) as place:
             _require_replaceable(place)
-            if not os.path.lexists(place):
+            if not lexists(place):
                 vacant.add(paths[index])
             source = (origin or subject).path_of(manifest, item)
             with Clone(source, hidden := place.beside(_hidden(restore, index))) as clone:
@@ -124,7 +125,7 @@ def stage(
                 give(descriptor, item.owner)
         inodes.append(made.st_ino)
     check()
-    for path in filter(os.path.lexists, map(subject.original, sorted(vacant))):
+    for path in filter(lexists, map(subject.original, sorted(vacant))):
         raise ClusterError(f"another program has made {path} meanwhile, and it is not replaced; try again")
     write_durably(note, encode(replace(restore, inodes=tuple(inodes), vacant=tuple(sorted(vacant)))))  # SNAP-2
     if not isinstance(restore, Exchange):
@@ -144,7 +145,7 @@ def require_whole(subject: Subject, manifest: Manifest, places: Mapping[str, str
     """Raises ClusterError if the snapshot lacks a wanted file, or if one cannot be replaced. This needs no lock."""
     for item in (each for each in manifest.items if each.path in places):
         source = subject.path_of(manifest, item)
-        if not source.is_file() or source.stat().st_size != item.size:
+        if not is_file(source) or source.stat().st_size != item.size:
             raise ClusterError(f"the snapshot is damaged: {source} is missing, or has not its {item.size} bytes")
         with suppress(FileNotFoundError), subject.pinned(places[item.path]) as place:
             _require_replaceable(place)
@@ -239,14 +240,14 @@ def complete(subject: Subject) -> Restore | None:
         for index, (path, inode) in enumerate(zip(restore.paths, restore.inodes, strict=True)):
             try:
                 place = pins.enter_context(subject.pinned(path))
-                if os.path.lexists(hidden := place.beside(_hidden(restore, index))):
+                if lexists(hidden := place.beside(_hidden(restore, index))):
                     renames[path] = hidden, place
                 is_there = os.lstat(hidden if path in renames else place).st_ino == inode
             except (FileNotFoundError, ClusterError):
                 is_there = False
             if not is_there:
                 raise Unfinishable(f"the new {subject.original(path)} was removed")
-            if path in renames and path in restore.vacant and os.path.lexists(place):  # SNAP-3
+            if path in renames and path in restore.vacant and lexists(place):  # SNAP-3
                 raise Unfinishable(f"another program has made {place} meanwhile")
         for path, (hidden, place) in renames.items():
             (rename_exclusively if path in restore.vacant else os.rename)(hidden, place)
@@ -260,7 +261,7 @@ def has_replaced(subject: Subject, restore: Restore) -> set[bool | None]:
 
     def look(index: int, path: str, inode: int) -> bool | None:
         with suppress(FileNotFoundError, ClusterError), subject.pinned(path) as place:
-            is_hidden = os.path.lexists(hidden := place.beside(_hidden(restore, index)))
+            is_hidden = lexists(hidden := place.beside(_hidden(restore, index)))
             if os.lstat(hidden if is_hidden else place).st_ino == inode:
                 return not is_hidden
         return None
@@ -277,7 +278,7 @@ def _sync_directories(subject: Subject, restore: Restore) -> None:
 def _remove_clones(subject: Subject, restore: Restore) -> None:
     for index, path in enumerate(restore.paths):
         with suppress(FileNotFoundError, ClusterError), subject.pinned(path) as place:
-            if os.path.lexists(hidden := place.beside(_hidden(restore, index))):
+            if lexists(hidden := place.beside(_hidden(restore, index))):
                 os.unlink(hidden)
                 sync(place.directory)  # The note may be on another datastore, and must not go first.
 

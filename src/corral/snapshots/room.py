@@ -12,6 +12,7 @@ from typing import Final, Literal
 import corral
 from corral import ClusterError
 from corral.snapshots.manifest import Manifest
+from corral.snapshots.paths import all_below, is_dir
 from corral.snapshots.subject import Subject
 
 SPACE_S: Final = 10  # The wait for the space of removed files ends if no more has become free for so long.
@@ -32,7 +33,7 @@ def lacks_space(error: BaseException | None) -> bool:
 
 
 def _space_at(subject: Subject, path: str) -> os.statvfs_result:
-    return os.statvfs(next(each for each in subject.original(path).parents if each.is_dir()))
+    return os.statvfs(next(each for each in subject.original(path).parents if is_dir(each)))
 
 
 def _limit_and_rest(directory: Path, unit: Unit) -> tuple[int, int]:
@@ -47,7 +48,7 @@ def _use(status: os.stat_result, unit: Unit) -> int:
 
 def _quota_above(file: Path, unit: Unit) -> Path | None:
     """Returns the directory whose quota limits a file, if there is one."""
-    top, *above = (each for each in file.parents if each.is_dir())
+    top, *above = (each for each in file.parents if is_dir(each))
     limit, _ = _limit_and_rest(top, unit)
     for directory in above:
         if os.path.ismount(top):
@@ -65,7 +66,7 @@ def _room_in_quota(top: Path, unit: Unit) -> int:
     if rest:
         return rest
     uses = {}
-    for path in chain([top], top.rglob("*")):
+    for path in chain([top], all_below(top)):
         with suppress(FileNotFoundError):
             status = path.lstat()
             uses[status.st_ino] = _use(status, unit)

@@ -21,6 +21,7 @@ from corral.snapshots import retention
 from corral.snapshots.definition import digest
 from corral.snapshots.durable import write_durably
 from corral.snapshots.manifest import ID, Item, Manifest, decode, with_fields
+from corral.snapshots.paths import lexists
 
 SNAPSHOTS: Final = ".snapshots"
 OF_CORRAL: Final = (SNAPSHOTS, ".guests")  # corral keeps these two directories at the top of a datastore.
@@ -186,7 +187,7 @@ class Subject:
         with ExitStack() as last:  # A restore pins many places at once, so each keeps only one directory open.
             place = Pinned(f"{mountpoint}/.", mountpoint)
             for name in below.parts:
-                if missing is not None and not os.path.lexists(place):
+                if missing is not None and not lexists(place):
                     missing(place)
                 try:
                     directory = os.open(place, os.O_PATH | os.O_NOFOLLOW | os.O_DIRECTORY)
@@ -212,9 +213,10 @@ class Subject:
         return _private(self.mountpoint(datastore) / SNAPSHOTS) / self.key
 
     def places(self) -> Iterator[tuple[str, Path]]:
-        """Yields the datastores that have a directory of this subject, with that directory."""
+        """Yields the datastores that have a directory of this subject, with that directory. One that has failed counts
+        as not mounted, unless the subject is locked there, so that it does not stop the subjects of the others."""
         for datastore, mountpoint in sorted(self.mounts.items()):
-            if os.path.lexists(Path(mountpoint, SNAPSHOTS, self.key)):
+            if (lexists if datastore in self.locked else os.path.lexists)(Path(mountpoint, SNAPSHOTS, self.key)):
                 yield datastore, self.place(datastore)
 
     def part(self, snapshot: str, main: str, datastore: str) -> Path:
@@ -369,7 +371,7 @@ class Subject:
 
     def _require_unneeded(self, snapshots: Collection[str]) -> None:
         """Raises ClusterError if a restore of one of these snapshots has not ended (SNAP-2)."""
-        if any(os.path.lexists(place / name) for _, place in self.places() for name in (NOTE, MIXED)):
+        if any(lexists(place / name) for _, place in self.places() for name in (NOTE, MIXED)):
             for path in (
                 it for it, mark in self.restore_marks().items() if mark[1] in snapshots and mark[3] == "begun"
             ):

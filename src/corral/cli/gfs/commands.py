@@ -40,6 +40,7 @@ from corral.gfs.disk.superblock import lock_table
 from corral.ipc.answers import SETTINGS
 from corral.mount import callers
 from corral.mount.options import ambiguities, parse
+from corral.real.paths import exists
 
 
 @click.group(cls=Commands)
@@ -96,7 +97,7 @@ def mkfs(
 
     lock_table(table)  # raises an error before the question
     cluster, _, name = table.partition(":")
-    existed = device.exists()
+    existed = exists(device)
     if existed and not yes:
         sample = sample_of(str(device), may_be_image=True)
         if sample.error:

@@ -45,6 +45,7 @@ from corral.deploy.commands.survey import Asked
 from corral.deploy.disks.reservations import Action, UnitReport, act
 from corral.deploy.firewall import default_ports, firewall_lines
 from corral.deploy.nodelist import with_fencing
+from corral.real.paths import exists
 
 PORT: Final = 7400
 MOUNT: Final = "/srv/data"
@@ -153,7 +154,7 @@ def init(
     if disk_timeout is not None and disk_timeout < 10 * detect:
         raise click.UsageError(f"--disk-timeout must be at least 10 times --detect, which is {10 * detect:g} seconds")
     wanted = () if fence_by is None else _methods(fence_by)
-    continues = bool(machines) and (directory / "cluster.toml").exists()
+    continues = bool(machines) and exists(directory / "cluster.toml")
 
     def configure(entries: tuple[NodeConfig, ...]) -> ClusterConfig:
         earlier = load(directory / "cluster.toml") if continues else None  # It may have been edited since.

@@ -134,6 +134,15 @@ def records(path: Path) -> Iterator[Any]:
             yield json.loads(line)
 
 
+def exists(path: Path) -> bool:
+    """Raises OSError if the answer is not known. Since Python 3.14, `Path.exists` returns False then."""
+    try:
+        path.stat()
+    except FileNotFoundError:
+        return False
+    return True
+
+
 def is_locked(path: Path) -> bool:
     with suppress(FileNotFoundError), path.open() as file:
         try:
@@ -235,7 +244,8 @@ class Worker:
 
     @property
     def phase(self) -> str:
-        return next((path.suffix[1:] for path in self.place.glob("phase.*")), "")
+        names = os.listdir(self.place) if exists(self.place) else ()
+        return next((name.removeprefix("phase.") for name in names if name.startswith("phase.")), "")
 
     def enter(self, phase: str) -> None:
         earlier = self.place / f"phase.{self.phase}"
@@ -256,7 +266,7 @@ class Worker:
         try:
             if at_boot:
                 self.recover()
-            elif (self.place / "fresh").exists():
+            elif exists(self.place / "fresh"):
                 (self.place / "fresh").unlink()
                 self.upgrade()
             else:
@@ -334,9 +344,7 @@ class Worker:
         """Puts the former version back, unless the new one has proved that it starts. No corrald runs yet."""
         if self.phase == "finishing":
             self.finish()
-        elif self.phase.endswith("ing") and (
-            self.has_way_back or (self.phase == "installing" and self.former.exists())
-        ):
+        elif self.phase.endswith("ing") and (self.has_way_back or (self.phase == "installing" and exists(self.former))):
             self.restore()
             self.end_return()
             self.report("returned", "the host has gone down during its upgrade")
@@ -356,7 +364,7 @@ class Worker:
         (self.place / "dead").unlink(missing_ok=True)
         (self.place / "daemon").write_text(json.dumps(self.daemon._asdict()))
         is_better = self.is_running_version(self.prefix) or not self.is_running_version(self.former)
-        if not is_unfinished and is_better and (self.prefix / "pyvenv.cfg").exists() and self.starts():
+        if not is_unfinished and is_better and exists(self.prefix / "pyvenv.cfg") and self.starts():
             new, old = self.place / "new", self.place / "old"
             run("rm", "-rf", new, old)
             try:
@@ -379,7 +387,7 @@ class Worker:
 
     @property
     def has_way_back(self) -> bool:
-        return (self.place / "way-back").exists()
+        return exists(self.place / "way-back")
 
     def copy(self, source: Path, target: Path, option: str) -> None:
         shutil.rmtree(target, ignore_errors=True)
@@ -456,7 +464,7 @@ class Worker:
         """Returns whether that directory is a virtual environment with the version of corrald."""
         with suppress(Refused):
             found = last_line(run(prefix / "bin/python3", "-I", "-c", "import corral; print(corral.__version__)"))
-            return (prefix / "pyvenv.cfg").exists() and self.order.version in ("", found)
+            return exists(prefix / "pyvenv.cfg") and self.order.version in ("", found)
         return False
 
     def starts(self) -> bool:
@@ -629,7 +637,7 @@ def work(place: Path, *, at_boot: bool) -> None:
     os.umask(0o022)
     with (place / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        if (place / "busy").exists():
+        if exists(place / "busy"):
             Worker(place, lock.fileno()).work(at_boot=at_boot)
 
 
@@ -639,7 +647,7 @@ def follow(place: Path, count: int) -> dict[str, Any]:
     def events() -> list[Any]:
         return list(records(place / "events"))[count:]
 
-    started = not is_locked(place / "lock") and (place / "busy").exists()
+    started = not is_locked(place / "lock") and exists(place / "busy")
     command = [sys.executable, "-I", str(place / "switch.py"), "work"]
     if started and has_systemd():  # The end of a login may kill all its processes.
         options = ("--quiet", "--collect", "--description=Upgrade of corral", "-pKillMode=process")
@@ -647,8 +655,8 @@ def follow(place: Path, count: int) -> dict[str, Any]:
     elif started:
         with (place / "errors").open("w") as log:
             subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True)
-    wait_until(lambda: events() or not (place / "busy").exists(), FOLLOW_SECONDS)
-    return {"started": started, "busy": (place / "busy").exists(), "events": events()}
+    wait_until(lambda: events() or not exists(place / "busy"), FOLLOW_SECONDS)
+    return {"started": started, "busy": exists(place / "busy"), "events": events()}
 
 
 if __name__ == "__main__":

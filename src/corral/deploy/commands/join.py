@@ -34,6 +34,7 @@ from corral.ipc import joining
 from corral.real.atomic import write_file
 from corral.real.installation import DEFAULT_SOCKET
 from corral.real.net import address as addresses
+from corral.real.paths import exists
 from corral.real.pki.files import read_key
 from corral.real.pki.identity import names_of
 from corral.real.pki.keyrequest import key_bytes, new_key, request_for
@@ -64,7 +65,7 @@ class Destination(Protocol):
 def join(token: Token, destination: Destination, tell: Tell) -> str:
     """Makes a new member, and returns a sentence about it. Raises ClusterError."""
     kept = destination.waiting_room / f"corral-join-{token.number.hex()}.key"
-    key = read_key(kept, "the key of an interrupted join") if kept.exists() else new_key()
+    key = read_key(kept, "the key of an interrupted join") if exists(kept) else new_key()
     offer, welcome = _be_admitted(token, destination, key, kept)
     config, node = parse(welcome.configuration, "the configuration of the cluster"), welcome.node
     for remark in welcome.remarks:
@@ -184,7 +185,7 @@ class ThisMachine:
 
     def problems(self, config: ClusterConfig, node: NodeId, offer: Offer) -> list[str]:
         found = list(self._machine.problems(config, node, offer.shares if self._mounts else (), offer.members))
-        if not Path(sys.prefix, "bin/corrald").exists():
+        if not exists(Path(sys.prefix, "bin/corrald")):
             found.append(f"{sys.prefix}/bin/corrald does not exist; install the package, or use a virtual environment")
         return found
 

@@ -28,6 +28,7 @@ from corral.deploy.reach.login import LoggedIn, on_each
 from corral.deploy.reach.machine import Machine
 from corral.deploy.shares import Share
 from corral.deploy.waiting import Tell
+from corral.real.paths import exists
 
 Configure = Callable[[Mapping[NodeId, str]], ClusterConfig]  # from the address of each node
 
@@ -62,7 +63,7 @@ class Asked(NamedTuple):
 
     @property
     def is_new(self) -> bool:
-        return not (self.directory / "cluster.toml").exists()
+        return not exists(self.directory / "cluster.toml")
 
 
 class Changed(Exception):
@@ -116,7 +117,7 @@ class Survey:
         asked = self._asked
         found = {node: f"{host}:{asked.port}" for node, host in checks.addresses(self.logins).items()}
         if asked.is_new:
-            if asked.directory.exists() and any(asked.directory.iterdir()):
+            if exists(asked.directory) and any(asked.directory.iterdir()):
                 raise ClusterError(f"{asked.directory} is not empty and has no cluster; name a new directory")
             return self._on_networks_of_proxmox(configure) or configure({**found, **asked.addresses})
         config = load(asked.directory / "cluster.toml")

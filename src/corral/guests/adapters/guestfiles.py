@@ -24,6 +24,7 @@ from corral.snapshots import history, inventory, qcow2
 from corral.snapshots.definition import Definition, Obstacle
 from corral.snapshots.draft import Source
 from corral.snapshots.inventory import TPM_STATE, Kind, Role
+from corral.snapshots.paths import all_below, is_file, is_symlink
 from corral.snapshots.subject import OF_CORRAL, Subject, opened
 
 LINKS_MAX: Final = 40
@@ -69,7 +70,7 @@ def _trusted_path(path: str) -> str:
     """Returns the real path of a file. Raises ClusterError for a user's link, which could lead to any other file."""
     place = Path(path)
     for _ in range(LINKS_MAX):
-        if (link := next((each for each in (*reversed(place.parents), place) if each.is_symlink()), None)) is None:
+        if (link := next((each for each in (*reversed(place.parents), place) if is_symlink(each)), None)) is None:
             break
         if link.lstat().st_uid != os.geteuid():
             raise ClusterError(f"the link {link} does not belong to root; check it, and use `chown -h root`")
@@ -84,7 +85,7 @@ def tpm_states(definition: Definition) -> list[str]:
 
 def _tpm_files(definition: Definition) -> Iterator[str]:
     for state in map(Path, tpm_states(definition)):
-        yield from (str(it) for it in (state, *sorted(state.rglob("*"))) if it.is_file() and it.name != ".lock")
+        yield from (str(it) for it in (state, *sorted(all_below(state))) if is_file(it) and it.name != ".lock")
 
 
 @final
@@ -157,7 +158,7 @@ class GuestFiles:
         for file in (each for each in wanted if not self._is_local(known, each.value)):
             if file.kind is Kind.TPM:
                 yield from ((path, True, False) for path in _tpm_files(known))
-            elif file.must_exist or os.path.isfile(file.value):
+            elif file.must_exist or is_file(file.value):
                 yield file.value, file.is_written, file.format == "qcow2"
 
     def _require_same_chains(self, known: Definition, sources: Mapping[str, Source]) -> None:
@@ -183,7 +184,7 @@ class GuestFiles:
         def listed(directory: str) -> tuple[str, set[str]]:
             real = os.path.realpath(directory)
             with suppress(FileNotFoundError, NotADirectoryError), os.scandir(real) as entries:
-                return real, {each.name for each in entries if each.is_symlink()}
+                return real, {entry.name for entry in entries if entry.is_symlink()}
             return real, set()
 
         def resolved(path: str) -> str:

@@ -22,6 +22,7 @@ from corral import ClusterError
 from corral.guests import hook
 from corral.guests.adapters import systemd
 from corral.snapshots.durable import write_durably
+from corral.snapshots.paths import exists
 
 HOOK: Final = Path("/etc/libvirt/hooks/qemu.d/corral")
 SOCKET: Final = Path("/run/corral-guests/hook")
@@ -88,7 +89,7 @@ log = logging.getLogger("corral.guests")
 
 def _python() -> str:
     """The profile of AppArmor for libvirt lets a hook run only the programs of the system."""
-    is_confined = Path("/sys/kernel/security/apparmor").exists() and os.path.exists(SYSTEM_PYTHON)
+    is_confined = exists("/sys/kernel/security/apparmor") and os.path.exists(SYSTEM_PYTHON)
     return SYSTEM_PYTHON if is_confined else sys.executable
 
 
@@ -110,8 +111,8 @@ def _reload_libvirt() -> None:
 def install(*, is_needed: bool) -> None:
     """Writes the hook of this version. One that `HookWatch` has removed returns only if it `is_needed`, because a guest
     is protected. Raises OSError."""
-    text, is_new = _text(), not HOOK.exists()
-    if is_new and REMOVED.exists() and not is_needed:
+    text, is_new = _text(), not exists(HOOK)
+    if is_new and exists(REMOVED) and not is_needed:
         return
     if is_new or HOOK.read_text(errors="replace") != text:
         for each in LAST_XML.iterdir():  # Another version of the hook may have missed a start.
@@ -167,7 +168,7 @@ class HookWatch:
     def check(self, start_test: Callable[[], str]) -> None:
         """Raises ClusterError unless libvirt runs the hook, and the hook can connect to the service. `start_test` tries
         to start the guest TEST_NAME, and returns the error of libvirt, or ""."""
-        if not HOOK.exists():
+        if not exists(HOOK):
             raise ClusterError(_content(REMOVED) or f"its hook {HOOK} is missing; restart the service corral-guests")
         if self._tested != (stamp := _stamp()) or (self._problem and time.monotonic() >= self._retry_at):
             self._judge(start_test())
@@ -195,7 +196,7 @@ class HookWatch:
         """Removes a hook that blocks all guests, or puts it back if it `is_needed`. Call this only with the present
         records, because GUEST-1 rests on the hook."""
         try:
-            if is_needed and REMOVED.exists():
+            if is_needed and exists(REMOVED):
                 install(is_needed=True)
             elif self._blocks_all and not is_needed:
                 reason = (

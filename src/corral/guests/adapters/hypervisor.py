@@ -29,6 +29,7 @@ from corral.guests.pure.records import Domain, End, Finding
 from corral.snapshots import definition, editing, inventory, qcow2
 from corral.snapshots.definition import Copy, Definition, Machine, Snapshots
 from corral.snapshots.inventory import Kind
+from corral.snapshots.paths import exists
 
 QEMU_CONFIG: Final = Path("/etc/libvirt/qemu")
 QEMU_AUTOSTART: Final = QEMU_CONFIG / "autostart"
@@ -120,7 +121,7 @@ class Hypervisor:
 
     def is_defined(self, name: str) -> bool:
         """Returns whether a guest has a stored definition. This also works while libvirt waits for its hook."""
-        return (QEMU_CONFIG / f"{name}.xml").exists()
+        return exists(QEMU_CONFIG / f"{name}.xml")
 
     @staticmethod
     def last_run(name: str) -> Definition | None:

@@ -206,7 +206,7 @@ def overlays(definition: Definition, in_use: Collection[str]) -> Iterator[str]:
     disks = {os.path.realpath(path) for path in definition.disks.values()}
     for directory in sorted(filter(os.path.isdir, {os.path.dirname(path) for path in definition.disks.values()})):
         with os.scandir(directory) as entries:
-            others = {each.path for each in entries if each.path not in in_use and each.is_file()}
+            others = {entry.path for entry in entries if entry.path not in in_use and entry.is_file()}
         for path in sorted(others - {*definition.backups}):
             with suppress(FileNotFoundError):
                 if (below := backing_file(path)) and os.path.realpath(below) in disks:

@@ -15,6 +15,7 @@ import msgspec
 from corral.guests.hook import PROTECTED, listed_guests
 from corral.guests.pure.records import End, Trail
 from corral.snapshots.durable import sync_directory, write_durably
+from corral.snapshots.paths import matching
 
 SETTLED_S: Final = 1  # Two changes of a directory within a shorter time may leave it with the same time.
 
@@ -116,7 +117,7 @@ class Ledger:
 
     def edits(self) -> list[tuple[str, str]]:
         """Returns the UUID and the path of each definition that `keep_edit` has stored."""
-        return [(path.name.partition(".")[0], str(path)) for path in sorted(self._edits.glob("*.xml"))]
+        return [(path.name.partition(".")[0], str(path)) for path in matching(self._edits, "*.xml")]
 
     def promise(self) -> Promise:
         try:

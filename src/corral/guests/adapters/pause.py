@@ -14,6 +14,7 @@ from corral import ClusterError
 from corral.guests.adapters.hypervisor import Hypervisor
 from corral.snapshots import definition as definitions
 from corral.snapshots.definition import Definition
+from corral.snapshots.paths import exists, matching
 
 NOTES: Final = Path("/run/corral-guests/paused")
 AGENT_S: Final = 30  # The guest agent has so long for each answer.
@@ -23,7 +24,7 @@ HOOK: Final = "hook"  # The agent's hook runs before a freeze, and after a thaw.
 
 def unfinished() -> set[str]:
     """Returns the UUIDs of the guests that may still be frozen or paused for a snapshot."""
-    return {note.stem for note in NOTES.glob("*.*")}
+    return {note.stem for note in matching(NOTES, "*.*")}
 
 
 @final
@@ -61,7 +62,7 @@ class Pause:
         with self._hypervisor.domain(self._uuid) as domain:
             if self._is_migrating(domain):
                 raise ClusterError("it is migrating; try again when it has arrived")
-            if self._is_unfinished() and self._thaw.exists():
+            if self._is_unfinished() and exists(self._thaw):
                 return "its agent has not answered since an earlier snapshot"
             if not self._is_running(domain) or not definitions.has_agent(domain.XMLDesc()):
                 return ""
@@ -95,7 +96,7 @@ class Pause:
                 raise ClusterError("another program has continued it during the snapshot; try again")
 
     def _continue(self) -> None:
-        if self._resume.exists():
+        if exists(self._resume):
             with self._hypervisor.domain(self._uuid) as domain:
                 if domain.state() == [self._libvirt.VIR_DOMAIN_PAUSED, self._libvirt.VIR_DOMAIN_PAUSED_USER]:
                     domain.resume()
@@ -103,12 +104,12 @@ class Pause:
 
     def _is_unfinished(self) -> bool:
         """Returns whether the guest has a note. It first removes the notes of a run that has ended."""
-        if notes := [note for note in (self._resume, self._thaw) if note.exists()]:
+        if notes := [note for note in (self._resume, self._thaw) if exists(note)]:
             with suppress(ClusterError), self._hypervisor.domain(self._uuid) as domain:
                 for note in notes:
                     if note.read_text() not in ("", str(domain.ID())):
                         note.unlink()
-        return any(note.exists() for note in notes)
+        return any(exists(note) for note in notes)
 
     def end(self) -> bool:
         """Resumes and thaws the guest. Returns whether its filesystems have been frozen from `freeze` until now."""
@@ -124,7 +125,7 @@ class Pause:
             if self._is_migrating(domain):  # It would arrive paused or frozen.
                 domain.abortJob()
         self._continue()
-        if not self._thaw.exists():
+        if not exists(self._thaw):
             return False
         with self._hypervisor.domain(self._uuid) as domain, self._asking_agent(domain):
             try:

@@ -31,6 +31,7 @@ from corral.guests.hook import DIRECTORY
 from corral.guests.pure.records import Guest, Records, Sighting, Trail
 from corral.snapshots.definition import Definition
 from corral.snapshots.durable import sync_directory, write_whole
+from corral.snapshots.paths import exists
 
 UUID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 RECORD_MAX: Final = 1 << 20
@@ -402,7 +403,7 @@ def _next_version(guest: Guest) -> bytes:
 
 
 def _provide_reserve(path: Path) -> None:
-    if not path.exists() or path.stat().st_size < RESERVE:
+    if not exists(path) or path.stat().st_size < RESERVE:
         with path.open("ab") as reserve:
             os.posix_fallocate(reserve.fileno(), 0, RESERVE)
 

@@ -18,6 +18,7 @@ from corral.guests.adapters import settings
 from corral.guests.adapters.qemu import status_of
 from corral.snapshots.definition import Definition
 from corral.snapshots.inventory import TPM_STATE, Kind, values_of
+from corral.snapshots.paths import matching
 
 KNOWS_SHARED: Final = 10_009_000  # libvirt has the setting shared_filesystems from this version on.
 STARTS_TPM_LATE: Final = 7_002_000  # From this version on, the QEMU of a destination starts its TPM only at the end.
@@ -64,5 +65,5 @@ def obstacle(live: Definition, libvirt_version: int, qemu_version: int) -> str:
 def release_lock(live: Definition) -> None:
     """Lets the swtpm of another host start. Call it right before a migration for which there is no `obstacle`."""
     if _unaided_state(live):
-        for lock in Path(TPM_STATE, live.uuid).glob("*/.lock"):
+        for lock in matching(Path(TPM_STATE, live.uuid), "*/.lock"):
             lock.unlink(missing_ok=True)

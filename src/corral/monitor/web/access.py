@@ -19,6 +19,7 @@ from starlette.responses import PlainTextResponse
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from corral.base.errors import ClusterError
+from corral.real.paths import exists
 
 TOKEN_BYTES: Final = 32
 TOKEN_MIN: Final = 32  # characters of a token that an operator has written
@@ -37,7 +38,7 @@ HEADERS: Final = {
 def token_in(path: Path) -> str:
     """The token in that file, which only its owner may read. Creates the file if it is missing. Raises ClusterError."""
     try:
-        if not path.exists():
+        if not exists(path):
             _create(path)
         with path.open(encoding="ascii") as file:
             status = os.fstat(file.fileno())

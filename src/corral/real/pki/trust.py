@@ -15,6 +15,7 @@ from corral.base.errors import ConfigurationError
 from corral.base.ids import NodeId
 from corral.base.limits import FILE_MAX
 from corral.real.atomic import sync_directory, write_file
+from corral.real.paths import exists
 
 Stamp = tuple[tuple[int, ...] | None, ...]
 
@@ -106,11 +107,11 @@ class CertificateFiles(NamedTuple):
     def settle(self) -> None:
         """Completes a replacement that was interrupted after its first step, and discards an earlier one. The
         certificate goes first, because without the staged key it would look like a replacement that has begun."""
-        if self.next_key.exists():
+        if exists(self.next_key):
             self.next_certificate.unlink(missing_ok=True)
             sync_directory(self.directory)
             self.next_key.unlink()
-        elif self.next_certificate.exists():
+        elif exists(self.next_certificate):
             self.next_certificate.rename(self.certificate)
             sync_directory(self.directory)
 

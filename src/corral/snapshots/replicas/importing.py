@@ -20,6 +20,7 @@ import corral
 from corral import Clone, ClusterError
 from corral.snapshots import chains, directories, draft, editing, inventory, qcow2, restore_notes, restoring, room
 from corral.snapshots.manifest import FROM_POINT, Item, Manifest
+from corral.snapshots.paths import exists
 from corral.snapshots.replicas import content, recovery, screening
 from corral.snapshots.replicas.messages import CHUNK, HASH, length_of
 from corral.snapshots.replicas.points import Damaged, Point
@@ -244,7 +245,7 @@ class Import:
                 try:
                     write()
                 except OSError as error:
-                    if error.errno not in content.BAD_BLOCK or not target.exists():
+                    if error.errno not in content.BAD_BLOCK or not exists(target):
                         raise
                     target.unlink()  # The present file may be the one that cannot be read.
                     write()

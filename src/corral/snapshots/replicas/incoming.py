@@ -16,6 +16,7 @@ from corral import ClusterError
 from corral.snapshots.draft import FILES_MAX
 from corral.snapshots.durable import sync_directory, write_durably, write_whole
 from corral.snapshots.manifest import Item, Manifest, encode
+from corral.snapshots.paths import exists
 from corral.snapshots.replicas import content, points
 from corral.snapshots.replicas.link import Disconnected, Invalid, WrongBase
 from corral.snapshots.replicas.messages import (
@@ -145,7 +146,7 @@ class Incoming:
         self.has_copied = False
         self._path.mkdir(0o700, exist_ok=True)
         earlier = partial.note.copies if (partial := Point(self._path)).snapshot else {}
-        kept = (it.path for it in manifest.items if it.path in earlier and all(map(Path.exists, self._pair(it.path))))
+        kept = (it.path for it in manifest.items if it.path in earlier and all(map(exists, self._pair(it.path))))
         self._note = Note(manifest, {path: earlier[path] for path in kept})
         self._save()
         self._remove_others()

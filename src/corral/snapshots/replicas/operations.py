@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 from corral import ClusterError
 from corral.snapshots import identity
 from corral.snapshots.operations import raise_on_signals
+from corral.snapshots.paths import exists
 from corral.snapshots.replicas import adoption
 from corral.snapshots.restore_plan import Adoption, Plan
 from corral.snapshots.subject import Subject
@@ -70,7 +71,7 @@ def _described_points(shown: "list[Point]") -> Iterator[dict[str, Any]]:
     known = (points.points_in(subject) if subject else []) or shown
     newest, (read_at, doubt) = points.newest(known), checks.summary(subject) if subject else (0, "")
     for point in shown:
-        is_doubted = subject and (point.mark.exists() or (point.path == known[-1].path and checks.is_doubted(point)))
+        is_doubted = subject and (exists(point.mark) or (point.path == known[-1].path and checks.is_doubted(point)))
         yield _described_point(point) | {
             "is_newest": bool(subject) and point.path == newest.path,
             "is_doubted": bool(is_doubted),

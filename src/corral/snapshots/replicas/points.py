@@ -22,6 +22,7 @@ import msgspec
 from corral import ClusterError
 from corral.snapshots.durable import sync_directory
 from corral.snapshots.manifest import Item, Manifest, decode
+from corral.snapshots.paths import exists, is_dir, is_file, is_symlink, matching
 from corral.snapshots.replicas import content, expiry
 from corral.snapshots.replicas.messages import DISPUTE, KEY, Content, hash_offset, rounded_up
 from corral.snapshots.retention import Rule
@@ -167,7 +168,7 @@ class Point:
         try:
             yield
         except (Damaged, OSError) as error:
-            if not self.path.exists():
+            if not exists(self.path):
                 raise ClusterError(f"{self.path} has been deleted meanwhile; choose a later point") from None
             if isinstance(error, OSError) and error.errno not in (*content.BAD_BLOCK, errno.ENOENT, errno.ELOOP):
                 raise
@@ -244,14 +245,14 @@ def doubt(subject: Path, kind: str = DOUBTED) -> None:
 
 
 def doubts(subject: Path) -> set[str]:
-    return {kind for kind in (DOUBTED, DISPUTED) if (subject / kind).exists()}
+    return {kind for kind in (DOUBTED, DISPUTED) if exists(subject / kind)}
 
 
 def points_in(subject: Path) -> list[Point]:
     """Returns the points in the directory of a subject, in the order of their arrival."""
     names = [match for name in os.listdir(subject) if (match := NAME.fullmatch(name))]
     paths = (subject / match[0] for match in sorted(names, key=lambda match: int(match[1])))
-    return [Point(path) for path in paths if not path.is_symlink()]
+    return [Point(path) for path in paths if not is_symlink(path)]
 
 
 def newest(points: list[Point]) -> Point:
@@ -260,7 +261,7 @@ def newest(points: list[Point]) -> Point:
 
 
 def marks_in(subject: Path) -> list[Path]:
-    return [*subject.glob(f"*{MARK}")]
+    return matching(subject, f"*{MARK}")
 
 
 def next_name(points: list[Point]) -> str:
@@ -270,7 +271,7 @@ def next_name(points: list[Point]) -> str:
 
 def subjects_at(path: Path) -> list[Path] | None:
     """Returns the directory of each subject in a target, or that of one subject. Returns None for any other path."""
-    if (path / RULE).is_file() or any(re.fullmatch(KEY, each.name) for each in path.glob("*-*")):
+    if is_file(path / RULE) or any(re.fullmatch(KEY, each.name) for each in matching(path, "*-*")):
         return [each for each in sorted(path.iterdir()) if re.fullmatch(KEY, each.name)]
     return [path] if re.fullmatch(KEY, path.resolve().name) else None
 
@@ -278,7 +279,7 @@ def subjects_at(path: Path) -> list[Path] | None:
 def find(path: Path) -> list[list[Point]] | None:
     """Returns the points of each subject in a target, in the directory of a subject, or in that of one point. Returns
     None for any other path."""
-    if (path / NOTE).is_file() and (path / HASHES).is_dir() and path.resolve().name != INCOMING:
+    if is_file(path / NOTE) and is_dir(path / HASHES) and path.resolve().name != INCOMING:
         return [[Point(path)]]
     return None if (subjects := subjects_at(path)) is None else [*filter(None, map(points_in, subjects))]
 
@@ -296,7 +297,7 @@ def _rule_of(subject: Path) -> Rule:
 def rule_warning(subject: Path) -> str:
     """Returns why the rule for a subject cannot be used, or "". The copy of a subject has no rule."""
     try:
-        if (subject.parent / RULE).is_file():
+        if is_file(subject.parent / RULE):
             _rule_of(subject)
     except (ClusterError, OSError) as error:
         return f"{UNPRUNED}: {error}"
@@ -315,5 +316,5 @@ def prune(subject: Path, points: list[Point], now: float, *, is_intact: bool) ->
         sync_directory(subject)  # No crash may leave a point without some of its files (REPL-1).
         shutil.rmtree(trash)
     for mark in marks_in(subject):
-        if not mark.with_suffix("").exists():
+        if not exists(mark.with_suffix("")):
             mark.unlink(missing_ok=True)

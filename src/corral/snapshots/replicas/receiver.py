@@ -15,6 +15,7 @@ from typing import Final
 from corral import ClusterError
 from corral.snapshots.durable import sync_directory
 from corral.snapshots.manifest import Item, Manifest
+from corral.snapshots.paths import exists, is_dir
 from corral.snapshots.replicas import checks, content, expiry, points, sites, space
 from corral.snapshots.replicas.incoming import Incoming
 from corral.snapshots.replicas.link import Disconnected, Link, WrongBase, frame, required
@@ -62,13 +63,13 @@ def serve(directory: Path, link: Link) -> bool:
 
 @contextmanager
 def _subject(directory: Path, hello: Hello, tell: content.Tell) -> Iterator[Path]:
-    if not directory.is_dir():
+    if not is_dir(directory):
         raise ClusterError(f"the directory {directory} does not exist; mount its filesystem, or make it")
-    if not (directory / points.RULE).exists():
+    if not exists(directory / points.RULE):
         for each in (directory.resolve(), *directory.resolve().parents):
-            if re.fullmatch(KEY, each.name) and (each.parent / points.RULE).exists():
+            if re.fullmatch(KEY, each.name) and exists(each.parent / points.RULE):
                 raise ClusterError(f"{directory} belongs to the points in {each.parent}; send to that directory")
-    if hello.has_sent and not (directory / points.RULE).exists():  # This may be an empty mount point.
+    if hello.has_sent and not exists(directory / points.RULE):  # This may be an empty mount point.
         raise ClusterError(
             f"{directory} has lost its file {points.RULE}; mount its filesystem, or write {expiry.DEFAULT} into that "
             "file to begin again"
@@ -162,7 +163,7 @@ def _serve_request(subject: Path, link: Link, tell: content.Tell, hello: Hello) 
     except Disconnected:
         return  # The sender wanted only the state.
     if hello.locks:
-        known = [each for each in known if each.path.exists()]  # Some may have expired.
+        known = [each for each in known if exists(each.path)]  # Some may have expired.
         link.send(_receive(subject, known, link, tell, required(request, Begin).manifest, state))
         return
     request = required(request, Verify)

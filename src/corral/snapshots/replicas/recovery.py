@@ -22,6 +22,7 @@ from corral.snapshots.definition import Definition
 from corral.snapshots.durable import sync_directory
 from corral.snapshots.inventory import MEDIA, TPM_STATE
 from corral.snapshots.manifest import Item
+from corral.snapshots.paths import exists, is_symlink, lexists
 from corral.snapshots.replicas import content, screening
 from corral.snapshots.replicas.messages import KEY
 from corral.snapshots.replicas.points import FILES, Damaged, Point
@@ -170,14 +171,14 @@ class Recovery:
             for directory in self._directories:
                 if os.path.ismount(directory):
                     raise ClusterError(f"{directory} is a mount point; name a new directory below it")
-                if os.path.lexists(directory) and (directory.is_symlink() or any(directory.iterdir())):
+                if lexists(directory) and (is_symlink(directory) or any(directory.iterdir())):
                     if directory == self._order.to:
                         raise ClusterError(f"{directory} exists; move it away, or choose another directory")
                     raise ClusterError(
                         f"{directory} has the TPM state of this guest already; rehearse with --as, or move that state "
                         "away if no host has the guest any more"
                     )
-                for parent in (each for each in reversed(directory.parents) if not each.exists()):
+                for parent in (each for each in reversed(directory.parents) if not exists(each)):
                     parent.mkdir(exist_ok=True)
                     parent.chmod(0o755)  # The user of QEMU needs access, whatever the umask is.
                 try:

@@ -18,6 +18,7 @@ from corral import ClusterError
 from corral.snapshots.definition import digest
 from corral.snapshots.durable import write_durably
 from corral.snapshots.manifest import Manifest, decode, encode
+from corral.snapshots.paths import exists, matching
 from corral.snapshots.replicas.messages import State
 from corral.snapshots.subject import SNAPSHOTS, Subject, sync
 
@@ -59,7 +60,8 @@ class Origin:
         self._subject: Final = subject
         self._target: Final = target
         self._state: Final = state
-        files = (path for each in subject.mounts.values() for path in Path(each, SNAPSHOTS).glob(CLUSTER + "?" * 32))
+        places = (Path(each, SNAPSHOTS) for each in subject.mounts.values())
+        files = (path for place in places for path in matching(place, CLUSTER + "?" * 32))
         self._ids: Final = {path.name.removeprefix(CLUSTER) for path in files}
         self.is_foreign: Final = bool(state.cluster) and state.cluster not in self._ids  # This is the newest point.
 
@@ -93,7 +95,7 @@ class Origin:
         own = self._state.cluster if self._state.cluster in self._ids else min(self._ids, default="")
         place, cluster = self._subject.place(manifest.datastore), own or secrets.token_hex(16)
         with suppress(OSError):
-            if not (path := place.with_name(CLUSTER + cluster)).exists():  # The id follows a guest that moves.
+            if not exists(path := place.with_name(CLUSTER + cluster)):  # The id follows a guest that moves.
                 path.touch()
                 sync(path.parent)
             own = cluster

@@ -1,0 +1,74 @@
+"""Looks for files, and raises OSError if the filesystem cannot answer (SNAP-8). These functions block.
+
+Those of `os.path` take each error for a missing file, and since Python 3.14 so do those of `Path`. On a failing
+datastore, a restore would then count as ended, or a file would be left out of a snapshot.
+"""
+
+import errno
+import os
+import stat
+from collections.abc import Iterator
+from fnmatch import fnmatchcase
+from pathlib import Path
+from typing import Final
+
+MISSING: Final = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
+
+AnyPath = str | os.PathLike[str]
+
+
+def _mode(path: AnyPath, *, follows_links: bool = True) -> int:
+    """Returns the type and the permissions of a file, or 0 if there is none."""
+    try:
+        return os.stat(path, follow_symlinks=follows_links).st_mode
+    except OSError as error:
+        if error.errno not in MISSING:
+            raise
+    return 0
+
+
+def exists(path: AnyPath) -> bool:
+    return bool(_mode(path))
+
+
+def lexists(path: AnyPath) -> bool:
+    return bool(_mode(path, follows_links=False))
+
+
+def is_file(path: AnyPath) -> bool:
+    return stat.S_ISREG(_mode(path))
+
+
+def is_dir(path: AnyPath) -> bool:
+    return stat.S_ISDIR(_mode(path))
+
+
+def is_symlink(path: AnyPath) -> bool:
+    return stat.S_ISLNK(_mode(path, follows_links=False))
+
+
+def _entries(directory: Path) -> list[os.DirEntry[str]]:
+    try:
+        with os.scandir(directory) as entries:
+            return sorted(entries, key=lambda entry: entry.name)
+    except OSError as error:
+        if error.errno not in MISSING:
+            raise
+    return []
+
+
+def matching(directory: Path, pattern: str) -> list[Path]:
+    """Returns the paths below a directory that match a pattern of the shell, in sorted order."""
+    first, _, rest = pattern.partition("/")
+    found = [directory / entry.name for entry in _entries(directory) if fnmatchcase(entry.name, first)]
+    return [path for each in found for path in matching(each, rest)] if rest else found
+
+
+def all_below(top: Path) -> Iterator[Path]:
+    """Yields each path below a directory. It enters no link."""
+    waiting = [top]
+    while waiting:
+        for entry in _entries(waiting.pop()):
+            yield Path(entry.path)
+            if entry.is_dir(follow_symlinks=False):
+                waiting.append(Path(entry.path))

@@ -1,0 +1,103 @@
+"""A file that the filesystem cannot look up does not count as missing (SNAP-8)."""
+
+import ast
+import errno
+import os
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+import corral
+from corral.real.paths import exists
+from corral.snapshots import paths, restore_notes
+from corral.snapshots.replicas import points
+from corral.snapshots.subject import MIXED, NOTE, Subject
+from tests.support.plants.beside import caught_by
+
+SOURCE = Path(corral.__file__).parent
+PREDICATES = ("exists", "is_file", "is_dir", "is_symlink")
+
+
+def fail_at(monkeypatch, path):
+    """Lets each lookup and each listing of that path fail."""
+
+    def call(real, asked, *arguments, **options):
+        if str(asked) == str(path):
+            raise OSError(errno.EIO, "Input/output error")
+        return real(asked, *arguments, **options)
+
+    for name in ("stat", "lstat", "scandir"):
+        monkeypatch.setattr(os, name, partial(call, getattr(os, name)))
+
+
+@pytest.fixture
+def tree(tmp_path):
+    (tmp_path / "a/b").mkdir(parents=True)
+    for name in ("a/b/.lock", "a/file", "a/[x]", "file"):
+        (tmp_path / name).touch()
+    for name, target in {"link": "a", "a/broken": "none", "loop": "loop"}.items():
+        (tmp_path / name).symlink_to(target)
+    return tmp_path
+
+
+def test_a_working_filesystem_gives_the_answers_of_pathlib(tree):
+    assert sorted(paths.all_below(tree)) == sorted(tree.rglob("*"))
+    for path in (*tree.rglob("*"), tree / "none", tree / "file/none"):
+        assert [getattr(paths, name)(path) for name in PREDICATES] == [getattr(path, name)() for name in PREDICATES]
+        assert paths.lexists(path) == os.path.lexists(path)
+    for pattern in ("*", "*/f*", "a/*/.lock", "none/*", "?ile"):
+        assert paths.matching(tree, pattern) == sorted(tree.glob(pattern))
+
+
+@pytest.mark.parametrize(
+    "look",
+    [
+        *(getattr(paths, name) for name in (*PREDICATES, "lexists")),
+        exists,
+        lambda path: paths.matching(path.parent, "*/*"),
+        lambda path: [*paths.all_below(path.parent)],
+    ],
+)
+def test_an_error_is_raised(tree, monkeypatch, look):
+    fail_at(monkeypatch, tree / "a")
+    with pytest.raises(OSError, match="Input/output"):
+        look(tree / "a")
+
+
+def test_a_restore_and_a_doubt_do_not_end_because_of_an_error(tmp_path, monkeypatch):
+    monkeypatch.setattr(os.path, "ismount", lambda _: True)
+    subject = Subject("key", {"data": str(tmp_path)})
+    place = subject.place("data")
+    place.parent.mkdir(0o700)
+    place.mkdir()
+    subject.locked = ("data",)
+    looks = [(place / NOTE, restore_notes.notes), (place / MIXED, restore_notes.is_mixed), (place, restore_notes.notes)]
+    for path, look in (*looks, (place / points.DOUBTED, lambda _: points.doubts(place))):
+        with monkeypatch.context() as patch:
+            fail_at(patch, path)
+            try:
+                answer = look(subject)
+            except OSError as error:
+                answer = error.errno
+        assert answer == errno.EIO, "SNAP-8"
+
+
+@caught_by("SNAP-8", test_a_restore_and_a_doubt_do_not_end_because_of_an_error)
+def test_plant_each_error_means_a_missing_file(monkeypatch):
+    monkeypatch.setattr(paths, "MISSING", range(200))
+
+
+def test_no_module_for_guests_or_keys_asks_pathlib_for_a_file():
+    """An `entry` is one of `os.scandir`, whose methods raise their errors."""
+    folders = (SOURCE / name for name in ("snapshots", "guests", "real/pki"))
+    files = [SOURCE / f"deploy/{name}.py" for name in ("authority", "certificates", "adapters/switch")]
+    found = [
+        f"{file}:{call.lineno}"
+        for file in (*files, *(each for folder in folders for each in folder.rglob("*.py")))
+        for call in ast.walk(ast.parse(file.read_text()))
+        if isinstance(call, ast.Call) and isinstance(method := call.func, ast.Attribute)
+        if method.attr in ("glob", "rglob") or (method.attr in PREDICATES and not (call.args or call.keywords))
+        if ast.unparse(method.value) != "entry"
+    ]
+    assert not found, "use corral.snapshots.paths or corral.real.paths"
