@@ -283,7 +283,9 @@ def compiled(source: str, *more: str) -> list[Extension]:
 
     files = [f"{source}/{module}" for module in COMPILED]
     # A higher level makes larger code, which is slower where a request finds it outside the processor's caches.
-    found: list[Extension] = mypycify([*MYPY_OPTIONS, *files, *more], opt_level="1", debug_level="0", multi_file=True)
+    level = "0" if "-O0" in os.environ.get("CFLAGS", "").split() else "1"  # Debian's option `noopt` sets that flag.
+    found: list[Extension] = mypycify([*MYPY_OPTIONS, *files, *more], opt_level=level, debug_level="0", multi_file=True)
+    _throw_one_argument(Path("build/misc_ops.c"))
     # pip installs mypyc at a new path for each build. With that path in it, ccache would recognize no source.
     headers = shutil.copytree(include_dir(), "build/runtime", dirs_exist_ok=True, copy_function=shutil.copyfile)
     for extension in found:
@@ -291,6 +293,12 @@ def compiled(source: str, *more: str) -> list[Extension]:
         extension.sources = _joined(extension.sources)
         extension.extra_compile_args = [*extension.extra_compile_args, *C_OPTIONS]
     return found
+
+
+def _throw_one_argument(runtime: Path) -> None:
+    """Changes the copy of mypyc's runtime that passes an exception into an awaited coroutine. Python warns of its three
+    arguments since 3.12. In a program that treats warnings as errors, that warning would replace each cancellation."""
+    runtime.write_bytes(runtime.read_bytes().replace(b"(_m, type, value, traceback, NULL)", b"(_m, value, NULL)"))
 
 
 def _joined(sources: list[str]) -> list[str]:

@@ -199,7 +199,7 @@ def _start_successor() -> None:
     scope = SCOPE if systemd.is_running() else ()
     with suppress(OSError):
         command = [*scope, sys.executable, *sys.orig_argv[1:]]
-        os.posix_spawnp(command[0], command, os.environ | {LEAVES: "1"}, setsid=True)
+        subprocess.Popen(command, env=os.environ | {LEAVES: "1"}, start_new_session=True)
 
 
 async def _supervise(settings: Settings, stopped: asyncio.Event, keeper: Keeper) -> None:

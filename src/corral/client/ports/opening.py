@@ -1,6 +1,7 @@
 """Opens the ports and services of one program, and ends them with its connection to the cluster."""
 
 import asyncio
+import inspect
 import logging
 from collections.abc import Callable, Sequence
 from typing import Final, final
@@ -106,7 +107,7 @@ def _check_handler(handler: object) -> None:
     if missing:
         raise TypeError(f"a handler has the methods stop, start and finish, and this one lacks {missing[0]}")
     for name in ("stop", "finish"):
-        if asyncio.iscoroutinefunction(getattr(handler, name)):
+        if inspect.iscoroutinefunction(getattr(handler, name)):
             raise TypeError(f"the method {name} of a handler must not wait, so define it without `async`")
 
 

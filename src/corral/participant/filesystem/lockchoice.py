@@ -11,6 +11,7 @@ refuse.
 """
 
 import asyncio
+import inspect
 import logging
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Final, TypeVar, final
@@ -51,7 +52,7 @@ def _complete(backend: "RecoverableBackend | None") -> "RecoverableBackend | Non
         method = getattr(backend, name, None)
         if not callable(method):
             raise TypeError(f"its backend has no method `{name}`")
-        if name not in ("start", "close") and asyncio.iscoroutinefunction(method):
+        if name not in ("start", "close") and inspect.iscoroutinefunction(method):
             raise TypeError(f"the method `{name}` of its backend must not wait, so define it without `async`")
     return backend
 
