@@ -32,6 +32,11 @@ def load_all() -> None:
         if not module.name.endswith("__main__") and module.name.split(".")[1] not in ("integrations", "sim", "testing"):
             with suppress(ImportError):
                 import_module(module.name)
+    for module in [*sys.modules.values()]:  # Since Python 3.15, the standard library has lazy imports.
+        for value in [*vars(module).values()]:
+            if type(value).__name__ == "lazy_import":
+                with suppress(ImportError):
+                    value.resolve()
 
 
 def run_here(user: int, words: list[str]) -> NoReturn:

@@ -22,18 +22,25 @@ from pathlib import Path
 from unittest import SkipTest
 
 from tests.support.archives import extract
+from tests.support.forms import sized
 
 ROOT = Path(__file__).parents[2]
 KEPT = ROOT / "dist/tested"
 WHEEL_SOURCES = ("src", "pyproject.toml", "setup.py", "corral_build.py", "MANIFEST.in", "README.md", "LICENSE")
 DEBIAN_SOURCES = (*WHEEL_SOURCES, "debian", "docs", "CHANGELOG.md")
+SYSTEM_CALLS = "src/corral/real/syscalls.py"
+SUPPLY = """
+vars(os).setdefault("pidfd_open", lambda pid, flags=0: pidfd_open(pid))
+vars(os).update(memfd_create=memfd_create, copy_file_range=copy_file_range)
+vars(signal).update(pidfd_send_signal=pidfd_send_signal)
+"""
 DEBIAN_TOOLS = ("dpkg-buildpackage", "dh", "lintian", "mmdebstrap")
 
 
 def _environment() -> dict[str, str]:
     """Returns the environment of a build. It names the cache, because debhelper changes the home directory."""
     cache = {"CCACHE_DIR": str(Path.home() / ".cache/ccache"), "CCACHE_NOHASHDIR": "1"}
-    packing = {"DEB_BUILD_OPTIONS": "noautodbgsym", "DPKG_DEB_COMPRESSOR_LEVEL": "1"}
+    packing = {"DEB_BUILD_OPTIONS": f"noautodbgsym{sized(' noopt', '')}", "DPKG_DEB_COMPRESSOR_LEVEL": "1"}
     tools = {"PIP_COMPILE": "0"}  # A build imports a small part of the packages that pip installs for it.
     return cache | packing | tools | os.environ | {"PATH": f"/usr/lib/ccache:{os.environ['PATH']}"}
 
@@ -89,6 +96,11 @@ def _is_shallow() -> bool:
     return subprocess.check_output(["git", "-C", ROOT, "rev-parse", "--is-shallow-repository"]) == b"true\n"
 
 
+def supply_system_calls(directory: Path) -> None:
+    """Lets the release in a directory of `sys.path` run on a Python of conda or uv, which lacks four system calls."""
+    (directory / "sitecustomize.py").write_text((ROOT / SYSTEM_CALLS).read_text() + SUPPLY)
+
+
 def release(commit: str) -> Path:
     """Returns the directory `src` of a released commit, with its bytecode."""
 
@@ -99,9 +111,10 @@ def release(commit: str) -> Path:
         assert packed.returncode == 0, packed.stderr.decode()
         with tarfile.open(fileobj=io.BytesIO(packed.stdout)) as archive:
             extract(archive, Path(directory))
+        supply_system_calls(Path(directory, "src"))
         compileall.compile_dir(directory, quiet=1)
 
-    return _built(f"release-{commit}", [], unpack, "src")
+    return _built(f"release-{commit}", [SYSTEM_CALLS], unpack, "src")
 
 
 def released_wheel(commit: str) -> Path:
@@ -162,13 +175,13 @@ def can_build_debian() -> bool:
 
 def debian() -> Path:
     """Returns the Debian package, which is compiled for Debian's Python, with Debian's flags. Its wheel lies beside
-    it."""
+    it. Only the long form is optimized, because that takes most of the time of the build."""
 
     def build(directory: str) -> None:
         Path(directory).parent.mkdir(exist_ok=True)
         subprocess.run([sys.executable, ROOT / "debian/build.py", directory, "--wheel"], env=_environment(), check=True)
 
-    return _built("debian", _files(*DEBIAN_SOURCES), build, ".deb")
+    return _built("debian", _files(*DEBIAN_SOURCES), build, ".deb", sized("noopt", ""))
 
 
 if __name__ == "__main__":

@@ -61,8 +61,11 @@ class Monitor:
         try:
             with urllib.request.urlopen(f"http://127.0.0.1:{self._port}/api/v1/{what}", timeout=60) as answer:
                 return json.load(answer)["data"]
+        except urllib.error.HTTPError as error:
+            error.close()
         except urllib.error.URLError:
-            return {}  # Prometheus has not started yet
+            pass
+        return {}  # Prometheus has not started yet.
 
     def query(self, expression: str) -> list[dict[str, Any]]:
         answer = self._get(f"query?{urllib.parse.urlencode({'query': expression})}")

@@ -39,7 +39,7 @@ class Owner:
 
 
 class Cluster(dlm_cluster.Cluster):
-    engine_class = functools.partial(LockspaceEngine, search_ns=SEARCH_NS)  # type: ignore[assignment]
+    engine_class = staticmethod(functools.partial(LockspaceEngine, search_ns=SEARCH_NS))
 
     def __init__(self, seed: int) -> None:
         super().__init__(seed)

@@ -19,6 +19,7 @@ from typing import Final
 import msgspec
 
 import corral
+from tests.support import builds
 
 PREFIX: Final = "/opt/corral"
 PROGRAM: Final = "#!{prefix}/bin/python\nimport sys\nfrom {module} import {function}\nsys.exit({function}())\n"
@@ -50,6 +51,8 @@ def pack(source: Path | None, archive: Path) -> None:
         else:
             package = Path(corral.__file__).parent if source is None else source / "src/corral"
             shutil.copytree(package, packages / "corral")
+        if not (packages / "corral/real/syscalls.py").exists():
+            builds.supply_system_calls(packages)
         compileall.compile_dir(packages, quiet=2, invalidation_mode=py_compile.PycInvalidationMode.TIMESTAMP)
         if not any(packages.glob("corral/dlm/*.so")):
             (prefix / "pure-python").touch()  # Health does not warn of the choice.
