@@ -296,8 +296,9 @@ def compiled(source: str, *more: str) -> list[Extension]:
 
 
 def _throw_one_argument(runtime: Path) -> None:
-    """Changes the copy of mypyc's runtime that passes an exception into an awaited coroutine. Python warns of its three
-    arguments since 3.12. In a program that treats warnings as errors, that warning would replace each cancellation."""
+    """Makes a copy of mypyc's runtime call `throw(value)` in place of `throw(type, value, traceback)`, of which Python
+    warns since 3.12. In a program that treats warnings as errors, that warning would replace each cancellation. The
+    tests of the wheel are such a program."""
     runtime.write_bytes(runtime.read_bytes().replace(b"(_m, type, value, traceback, NULL)", b"(_m, value, NULL)"))
 
 

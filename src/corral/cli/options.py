@@ -14,7 +14,7 @@ from corral.cli.output import tell
 if TYPE_CHECKING:
     ParamType = click.ParamType[Any]
 else:
-    ParamType = click.ParamType  # a generic class only since click 8.4
+    ParamType = click.ParamType  # An upgrade with a wheel alone may leave a click in which it is not generic.
 
 Command = Callable[..., None]
 

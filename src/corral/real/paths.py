@@ -1,4 +1,4 @@
-"""Looks for a file whose absence allows a change, such as a new key or a new filesystem."""
+"""Tells whether a file exists, for callers that would otherwise replace a key or format a disk after an I/O error."""
 
 from pathlib import Path
 

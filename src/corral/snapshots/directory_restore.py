@@ -40,7 +40,8 @@ def _plan(
 ) -> Plan:
     if not is_dir(top := subject.original()):
         raise ClusterError("it is no directory any more; make it again, with its owner and its permissions")
-    missing = {each.path for each in manifest.items if not lexists(subject.original(each.path))}
+    # A damaged directory must not stop the restore of other files. The restore looks for its own files again.
+    missing = {each.path for each in manifest.items if not os.path.lexists(subject.original(each.path))}
     missing |= {each.link for each in manifest.items if each.link and not os.path.exists(each.link)}
     newer = sorted({*islice(_files_in(top), LISTED_MAX)} - {each.path for each in manifest.items})
     shown = [each if each.isprintable() else ascii(each) for each in newer]

@@ -213,8 +213,8 @@ class Subject:
         return _private(self.mountpoint(datastore) / SNAPSHOTS) / self.key
 
     def places(self) -> Iterator[tuple[str, Path]]:
-        """Yields the datastores that have a directory of this subject, with that directory. One that has failed counts
-        as not mounted, unless the subject is locked there, so that it does not stop the subjects of the others."""
+        """Yields the datastores that have a directory of this subject, with that directory. A failed datastore is
+        skipped, so that subjects on other ones still work. If this subject is locked there, the error is raised."""
         for datastore, mountpoint in sorted(self.mounts.items()):
             if (lexists if datastore in self.locked else os.path.lexists)(Path(mountpoint, SNAPSHOTS, self.key)):
                 yield datastore, self.place(datastore)

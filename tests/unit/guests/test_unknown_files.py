@@ -4,13 +4,14 @@ import ast
 import errno
 import os
 from functools import partial
-from pathlib import Path
+from pathlib import Path, PurePath
 
 import pytest
 
 import corral
 from corral.real.paths import exists
-from corral.snapshots import paths, restore_notes
+from corral.snapshots import directory_restore, paths, restore_notes
+from corral.snapshots.manifest import Item, Manifest
 from corral.snapshots.replicas import points
 from corral.snapshots.subject import MIXED, NOTE, Subject
 from tests.support.plants.beside import caught_by
@@ -86,6 +87,15 @@ def test_a_restore_and_a_doubt_do_not_end_because_of_an_error(tmp_path, monkeypa
 @caught_by("SNAP-8", test_a_restore_and_a_doubt_do_not_end_because_of_an_error)
 def test_plant_each_error_means_a_missing_file(monkeypatch):
     monkeypatch.setattr(paths, "MISSING", range(200))
+
+
+def test_a_damaged_directory_does_not_stop_the_plan_for_another_file(tree, monkeypatch):
+    monkeypatch.setattr(os.path, "ismount", lambda _: True)
+    subject, items = Subject("key", {"data": str(tree)}, PurePath()), ("file", "a/file")
+    items = tuple(Item(path, "data", None, 0, 0) for path in items)
+    manifest = Manifest("id", "key", "first", "", "data", 0, "crash", False, items, {}, None)
+    fail_at(monkeypatch, tree / "a/file")
+    assert [*directory_restore._plan(subject, manifest, ["file"], discards=False, is_stored=False).places] == ["file"]
 
 
 def test_no_module_for_guests_or_keys_asks_pathlib_for_a_file():

@@ -14,7 +14,7 @@ from corral.localcluster.underlay import KINDS
 if TYPE_CHECKING:
     Choice = click.Choice[str]
 else:
-    Choice = click.Choice  # a generic class only since click 8.2
+    Choice = click.Choice  # An upgrade with a wheel alone may leave a click in which it is not generic.
 
 
 @final

@@ -24,7 +24,7 @@ from corral.snapshots import history, inventory, qcow2
 from corral.snapshots.definition import Definition, Obstacle
 from corral.snapshots.draft import Source
 from corral.snapshots.inventory import TPM_STATE, Kind, Role
-from corral.snapshots.paths import all_below, is_file, is_symlink
+from corral.snapshots.paths import all_below, exists, is_file, is_symlink
 from corral.snapshots.subject import OF_CORRAL, Subject, opened
 
 LINKS_MAX: Final = 40
@@ -117,7 +117,7 @@ class GuestFiles:
         found: dict[str, Source] = {}
         for path, is_written, is_qcow2 in self._files(definition):
             for _ in range(images.CHAIN_MAX):
-                if not path or (skips_missing and not os.path.exists(path)):
+                if not path or (skips_missing and not exists(path)):
                     break
                 if not (key := self.below_mount(_trusted_path(path))):
                     raise ClusterError(f"{path} is not on a datastore that is mounted here")

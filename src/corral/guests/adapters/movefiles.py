@@ -25,7 +25,7 @@ from corral.snapshots.draft import Source
 from corral.snapshots.durable import rename_exclusively
 from corral.snapshots.inventory import Kind, Reference, Role
 from corral.snapshots.owners import give, owner_of
-from corral.snapshots.paths import is_file, matching
+from corral.snapshots.paths import matching
 from corral.snapshots.replicas.results import sendable
 from corral.snapshots.space import left_on
 from corral.snapshots.sparse import covered, data_in, drop_zeros
@@ -157,7 +157,7 @@ class MoveFiles:
         for each in inventory.files(known.xml):
             if each.role is Role.MEDIUM and each.format in ("raw", ""):
                 path = self._files.item_path(each.value)
-                if path and not is_of_corral(path) and is_file(each.value):
+                if path and not is_of_corral(path) and os.path.isfile(each.value):
                     yield Source(path, _datastore(path), False, "", each.value)
 
     def _unused(self, moved: Mapping[str, MovedFile], used: Collection[str]) -> Iterator[str]:
