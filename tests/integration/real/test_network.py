@@ -486,7 +486,10 @@ def test_an_attempt_that_is_given_up_is_no_failure_to_authenticate(
 
     def give_up(address: str) -> None:
         host, port = address.split(":")
-        socket.create_connection((host, int(port)), 10).close()
+        with socket.create_connection((host, int(port)), 10) as connection:
+            connection.shutdown(socket.SHUT_WR)
+            while connection.recv(4096):  # Otherwise the check could come before the node has accepted it.
+                pass
 
     def check(world: RealWorld) -> None:
         assert world.network.counters.handshakes_failed == 1

@@ -3,6 +3,7 @@
 import asyncio
 import atexit
 import functools
+import shutil
 import tempfile
 from collections.abc import Callable, Coroutine
 from pathlib import Path
@@ -25,12 +26,12 @@ def authority(cluster: str, serial: int = 0) -> str:
 
 @functools.cache
 def _authority(cluster: str, serial: int) -> str:
-    directory = tempfile.TemporaryDirectory(prefix="corral-pki-")
-    atexit.register(directory.cleanup)
-    create_authority(directory.name, cluster)
+    directory = tempfile.mkdtemp(prefix="corral-pki-")  # A fork of multiprocessing would remove a TemporaryDirectory.
+    atexit.register(shutil.rmtree, directory)
+    create_authority(directory, cluster)
     for node in (1, 2, 3):
-        create_node(directory.name, node)
-    return directory.name
+        create_node(directory, node)
+    return directory
 
 
 def node_certificate(node: int, cluster: str = "home", serial: int = 0) -> NodeCertificate:
