@@ -182,3 +182,9 @@ def test_an_installation_is_repeated_after_a_power_failure_has_emptied_its_files
     Here().run(script, given=archive, seconds=300)
     subprocess.run([prefix / "bin/python3", "-Ic", "import corral; from library import is_whole"], check=True)
     assert not (prefix / probe.UNFINISHED).exists()
+
+
+def test_the_name_of_a_wheel_has_all_its_tags(tmp_path):
+    (tmp_path / "METADATA").write_text("Name: a.library\nVersion: 1.0\n")
+    (tmp_path / "WHEEL").write_text("Tag: cp315-abi3-linux_x86_64\nTag: cp315-abi3t-linux_x86_64\n")
+    assert Wheel(metadata.Distribution.at(tmp_path)).name == "a_library-1.0-cp315-abi3.abi3t-linux_x86_64.whl"

@@ -161,7 +161,9 @@ class Wheel:
 
     @property
     def name(self) -> str:
-        tag = re.findall(r"^Tag: (\S+)", self._description, re.MULTILINE)[-1]  # The first one may be for Python 2.
+        """The name of the file. It has all tags of the wheel, because a Python may accept only one of them."""
+        tags = re.findall(r"^Tag: (\S+)-(\S+)-(\S+)", self._description, re.MULTILINE)
+        tag = "-".join(".".join(sorted(set(part))) for part in zip(*tags, strict=True))
         project = re.sub(r"[-_.]+", "_", self._distribution.metadata["Name"])
         return f"{project}-{self._distribution.version}-{tag}.whl"
 
