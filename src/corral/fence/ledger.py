@@ -45,14 +45,15 @@ class Ledger:
         return True
 
     def forget(self, victim: NodeIncarnation) -> None:
-        """Forgets the fence of a victim that may run again. It also leaves the history, because programs would take a
-        record that appears there for a new fence (FENCE-34)."""
+        """Forgets that a victim was fenced, because it may run again. Its record is also removed from the history,
+        where a program would take it for a new fence (FENCE-34)."""
         self._facts.pop(victim, None)
         self._history.pop(victim, None)
 
     def joined(self, members: Iterable[NodeIncarnation]) -> None:
-        """Forgets the fences of the members of a round. The others fence a newcomer that has missed the proposal of its
-        first view. If it still runs, a version without Capability.FENCED_JOINS joins with the same incarnation."""
+        """Notes the members of a new round, and forgets that any of them was fenced. A member can have such a record:
+        a newcomer is fenced if it misses the proposal of its first view, and a version without
+        Capability.FENCED_JOINS that survives this joins with the same incarnation."""
         self._members = frozenset(members)
         for member in self._members:
             self.forget(member)

@@ -1,10 +1,11 @@
-"""Tells whether a file exists, for callers that would otherwise replace a key or format a disk after an I/O error."""
+"""A check for a file that does not hide errors, so that no I/O error leads to a new key or a formatted disk."""
 
 from pathlib import Path
 
 
 def exists(path: Path) -> bool:
-    """Raises OSError if the answer is not known. Since Python 3.14, `Path.exists` returns False then."""
+    """Returns whether a file exists. Raises OSError if the lookup fails, for example with an I/O error, where
+    `Path.exists` returns False since Python 3.14."""
     try:
         path.stat()
     except (FileNotFoundError, NotADirectoryError):

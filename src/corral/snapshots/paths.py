@@ -1,7 +1,7 @@
-"""Looks for files, and raises OSError if the filesystem cannot answer (SNAP-8). These functions block.
+"""Checks for files and listings of directories that raise OSError if the lookup fails (SNAP-8). They block.
 
-Those of `os.path` take each error for a missing file, and since Python 3.14 so do those of `Path`. On a failing
-datastore, a restore would then count as ended, or a file would be left out of a snapshot.
+The checks of `os.path` report a missing file after any error, and since Python 3.14 so do the methods of `Path`. On a
+failing datastore, a restore would then count as ended, or a file would be left out of a snapshot.
 """
 
 import errno
@@ -18,7 +18,7 @@ AnyPath = str | os.PathLike[str]
 
 
 def _mode(path: AnyPath, *, follows_links: bool = True) -> int:
-    """Returns the type and the permissions of a file, or 0 if there is none."""
+    """Returns the `st_mode` of a file, or 0 if the file does not exist."""
     try:
         return os.stat(path, follow_symlinks=follows_links).st_mode
     except OSError as error:
@@ -58,14 +58,14 @@ def _entries(directory: Path) -> list[os.DirEntry[str]]:
 
 
 def matching(directory: Path, pattern: str) -> list[Path]:
-    """Returns the paths below a directory that match a pattern of the shell, in sorted order."""
+    """Returns the paths below a directory that match a glob pattern, in sorted order."""
     first, _, rest = pattern.partition("/")
     found = [directory / entry.name for entry in _entries(directory) if fnmatchcase(entry.name, first)]
     return [path for each in found for path in matching(each, rest)] if rest else found
 
 
 def all_below(top: Path) -> Iterator[Path]:
-    """Yields each path below a directory. It enters no link."""
+    """Yields each path below a directory, without following symbolic links to other directories."""
     waiting = [top]
     while waiting:
         for entry in _entries(waiting.pop()):

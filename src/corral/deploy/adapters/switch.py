@@ -135,7 +135,8 @@ def records(path: Path) -> Iterator[Any]:
 
 
 def exists(path: Path) -> bool:
-    """Raises OSError if the answer is not known. Since Python 3.14, `Path.exists` returns False then."""
+    """Returns whether a file exists. Raises OSError if the lookup fails, for example with an I/O error, where
+    `Path.exists` returns False since Python 3.14."""
     try:
         path.stat()
     except FileNotFoundError:

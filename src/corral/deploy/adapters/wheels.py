@@ -161,7 +161,7 @@ class Wheel:
 
     @property
     def name(self) -> str:
-        """The name of the file. It has all tags of the wheel, because a Python may accept only one of them."""
+        """Returns the file name of the wheel with all its compatibility tags, because pip may accept only one."""
         tags = re.findall(r"^Tag: (\S+)-(\S+)-(\S+)", self._description, re.MULTILINE)
         tag = "-".join(".".join(sorted(set(part))) for part in zip(*tags, strict=True))
         project = re.sub(r"[-_.]+", "_", self._distribution.metadata["Name"])
