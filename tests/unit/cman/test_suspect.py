@@ -477,3 +477,15 @@ def test_a_crash_and_a_leave_do_not_count_but_a_failed_join_does():
     assert counting.look(9) == [SuspectChanged(BAD)]
     counting.view(1, 2, willing=[2, 3])
     assert counting.look(9) == [ReturnDelayed(3, 1, 10 * SECOND)]
+
+
+def test_an_exclusion_counts_although_nobody_hears_the_suspect_until_it_is_back():
+    """A host that is fenced and starts at once can join before it has been the suspect for `detect` again."""
+    counting = Counting()
+    counting.look(3)
+    for exclusions, seconds in ((1, 10), (2, 20)):
+        counting.view(1, 2, 3)
+        counting.look(3)
+        counting.view(1, 2)
+        assert counting.look(2, None) == [ReturnDelayed(3, exclusions, seconds * SECOND)], "CMAN-28"
+        assert counting.returns.wait_ns(counting.now, 3) == (seconds - 2) * SECOND

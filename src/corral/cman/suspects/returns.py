@@ -51,12 +51,11 @@ class Returns:
         before, node = self.named, None if suspect is None else suspect.node
         if node != self._candidate:
             self._candidate, self._candidate_since = node, now
-        delays: list[ReturnDelayed] = []
         if suspect is not None and now >= self._candidate_since + self._timing.detect_ns:
-            self.named = suspect
-            delays = self._count(now, suspect.node)
+            self._name(now, suspect)
         elif before is not None and now >= self._records[before.node].suspected_at + self._timing.recover_ns:
             self.named = None
+        delays = [] if self.named is None else self._count(now, self.named.node)
         is_same = (before and before.node) == (self.named and self.named.node)
         return [*delays] if is_same else [SuspectChanged(self.named), *delays]
 
@@ -69,14 +68,18 @@ class Returns:
         least_ns = self._timing.recover_ns if node in self.narrow else 0  # Its join would stop all, and then fail.
         return max(least_ns, self._records[node].waits_until - now)
 
-    def _count(self, now: Instant, node: NodeId) -> list[ReturnDelayed]:
-        record = self._records.get(node)
+    def _name(self, now: Instant, suspect: Suspect) -> None:
+        self.named, record = suspect, self._records.get(suspect.node)
         if record is None or now >= record.suspected_at + FORGET_NS:
-            record = self._records[node] = _Record()
+            record = self._records[suspect.node] = _Record()
         record.suspected_at = now
+
+    def _count(self, now: Instant, node: NodeId) -> list[ReturnDelayed]:
+        """Counts an exclusion of the named node, also when its fence has left the reports without a suspect."""
         if node not in self._uncounted:
             return []
         self._uncounted.remove(node)
+        record = self._records[node]
         record.exclusions += 1
         wait_ns = self._timing.return_ns(record.exclusions)
         record.waits_until = now + wait_ns
