@@ -3,18 +3,16 @@
 A failure bars the process that had a file open, so no test opens a file for writing itself."""
 
 import ast
-import os
 import select
 import signal
 import subprocess
 import sys
-from pathlib import Path
 
 from corral.fuse.mounttable import mounted_at
 from corral.fuse.restart.waiting import waiting_of
 from corral.mount import processes, servers
 from corral.mount.control import start_mount
-from tests.support.real.stories import TIMEOUT, Mounted, until
+from tests.support.real.stories import TIMEOUT, Mounted, guardian_of, until
 
 PROGRAM = """
 import errno, fcntl, mmap, os, signal, struct, subprocess, sys, time
@@ -98,13 +96,7 @@ class Staying(Mounted):
         return until(found, f"a process to serve the mount of node {node}")
 
     def guardian(self, node):
-        pid = self.server(node).pid
-
-        def found():
-            children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
-            return next((int(each) for each in children if _name_of(each) == "corral-guard"), None)
-
-        return until(found, "a guardian")
+        return guardian_of(self.server(node).pid)
 
     def begin_restart(self, node):
         """Returns the process that hands over."""
@@ -127,12 +119,3 @@ class Staying(Mounted):
             puppet.end()
         for puppet in puppets:
             puppet.process.wait(TIMEOUT)
-
-
-def _name_of(pid):
-    try:
-        with open(os.path.join("/proc", pid, "stat")) as file:
-            name, _, rest = file.read().partition("(")[2].rpartition(") ")
-    except OSError:
-        return ""
-    return "" if rest.startswith("Z") else name

@@ -32,7 +32,7 @@ from tests.released.version import NEWEST, PRESENT, V0_2, V0_3, Version
 from tests.support import proxmox
 from tests.support.forms import sized
 from tests.support.real.directio import MIB, Guest
-from tests.support.real.stories import give_up, until
+from tests.support.real.stories import give_up, guardian_of, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.fuse]
 
@@ -187,6 +187,7 @@ def test_a_guest_runs_through_an_upgrade_and_the_way_back(cluster: Cluster) -> N
             cluster.corral("node", "restart", OLD)
             assert (answer_to(NODE_STATE, str(cluster.socket(OLD))).version == VERSION) == (sources == present)
             guest.goes_on(sized(500, 2000))
+            guardian_of(cluster.local().mounts.server(OLD).pid)  # Otherwise it could import modules of both versions.
     installed.unlink()
     installed.symlink_to(present)
     guest.check((cluster.mount(RESTARTED) / image.name).read_bytes(), guest.acknowledged)

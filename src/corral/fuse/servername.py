@@ -54,6 +54,11 @@ def is_barrier(thread: int) -> bool:
     return _name_of(thread) == BARRIER
 
 
+def is_guardian(process: int) -> bool:
+    """Returns whether a living process has the name GUARDIAN, which it takes after its imports."""
+    return _name_of(process) == GUARDIAN and not has_died(process)
+
+
 def connection_of(process: int) -> int | None:
     """The number in the name of a process."""
     name = _name_of(process)

@@ -1,4 +1,7 @@
-"""Keeps a guardian beside the process that serves a mount, and passes the connection to it."""
+"""Keeps a guardian beside the process that serves a mount, and passes the connection to it.
+
+RESTART-26  A restart begins only beside a guardian that has started.
+"""
 
 import asyncio
 import logging
@@ -10,6 +13,7 @@ import msgspec
 
 from corral.fuse.restart.backlog import write_backlog
 from corral.fuse.restart.ledger import FINAL, OVERFLOWED
+from corral.fuse.servername import is_guardian
 from corral.fuse.session import Session
 from corral.gfs.cache.restartstate import RestartState
 from corral.mount import succession
@@ -54,6 +58,12 @@ class Guard:
             self._guardian, self._channel = succession.start("corral.mount.guardian", self._orders)
         except OSError as error:
             log.error("the guardian of this mount cannot be started: %s", error)
+
+    @property
+    def has_started(self) -> bool:
+        """Decides RESTART-26. Until then the guardian can fail in its imports, as during an installation. The channel
+        would still accept the hand-over, and the mount point would end with that guardian."""
+        return is_guardian(self._guardian.pid)
 
     def make_final(self) -> None:
         """Makes the mount point end with this process, unless it hands over."""

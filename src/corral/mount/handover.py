@@ -54,6 +54,8 @@ class HandOver:
             await self._restarting.turn.queue()
         if self._called_off is not None:
             delay: Delay | None = Delay("its last hand-over is not over yet")
+        elif not self._guard.has_started:
+            delay = Delay("its guardian has not started; if that lasts, the log of the mount has the cause")
         elif (delay := await self._restarting.check()) is None and self._session.requests.runs_command:
             delay = Delay("a grow, jadd or freeze is under way there; wait for its end")
         if delay is not None and not queues:

@@ -1,6 +1,7 @@
 """A process of a mount is killed at each step of a restart. A lock never has two holders, and the mount comes back."""
 
 import os
+import signal
 from contextlib import suppress
 from pathlib import Path
 
@@ -103,3 +104,15 @@ def test_a_kill_at_a_step_of_the_restart(cluster, tmp_path, step, victim):
         assert seen.startswith(b"synced")
         assert holder("os.write(f, b'late')") in ("EIO", "ENOTCONN")
         assert cluster.puppet(1)(f"open({name!r}, 'rb').read()") == standby("os.pread(f, 1 << 20, 0)") == seen
+
+
+def test_a_restart_waits_for_a_guardian_that_has_started(cluster):
+    """A guardian can fail in its imports, if another version is installed at that moment."""
+    holder, armed = cluster.puppet(1), cluster.armed / "the start of a guardian"
+    holder("f = os.open('guarded', os.O_RDWR | os.O_CREAT); fcntl.flock(f, fcntl.LOCK_EX)")
+    guardian = cluster.guardian(1)
+    armed.write_text("0")
+    os.kill(guardian, signal.SIGKILL)
+    until(lambda: not armed.exists(), "the next guardian")
+    cluster.restart(1)
+    assert holder("os.write(f, b'kept')") == 4, "RESTART-26"

@@ -68,6 +68,8 @@ class Orders(NamedTuple):
 class Server:
     """One process of a mount point. It is also the Guard of its session."""
 
+    has_started = True  # The guardians of the model need no time for that.
+
     def __init__(self, point: "MountPoint", orders: Orders) -> None:
         self.point, self.orders = point, orders
         self.process = point.machine.start("worker", self._main)

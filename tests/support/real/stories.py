@@ -12,6 +12,7 @@ from corral.asking import answer_to
 from corral.base.errors import ClusterError
 from corral.config.schema import ClusterConfig
 from corral.config.text import write
+from corral.fuse.servername import is_guardian
 from corral.ipc.answers import FIGURES
 from corral.localcluster.cluster import LocalCluster, ask
 from corral.localcluster.demo import worker
@@ -261,3 +262,9 @@ def calm_cluster(root: Path) -> Iterator[Mounted]:
         yield mounted
     finally:
         mounted.end()
+
+
+def guardian_of(pid: int) -> int:
+    """Waits until the process of a mount has a guardian that has started, and returns its pid."""
+    children = Path(f"/proc/{pid}/task/{pid}/children")
+    return until(lambda: next(filter(is_guardian, map(int, children.read_text().split())), None), "a guardian")

@@ -12,13 +12,14 @@ import time
 from pathlib import Path
 
 
-def reach(step):
+def reach(step, delay_s=0):
     armed = Path(os.environ["KILL_POINTS"], step)
     try:
         pid = int(armed.read_text())
         armed.unlink()
     except FileNotFoundError:
         return
+    time.sleep(delay_s)
     os.kill(pid or os.getpid(), signal.SIGKILL)
     time.sleep(0.05)  # The other process is dead before the step goes on.
 
@@ -43,7 +44,9 @@ def watch(owner, name):
     setattr(owner, name, waiting if inspect.iscoroutinefunction(real) else plain)
 
 
-if "corral.mount.guardian" not in sys.orig_argv:
+if "corral.mount.guardian" in sys.orig_argv:
+    reach("the start of a guardian", delay_s=3)
+else:
     from corral.fuse.restart import takeover
     from corral.gfs.admin.pausing import Pausing
     from corral.gfs.admin.resuming import Resuming
