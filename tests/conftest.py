@@ -136,11 +136,12 @@ def refuse_skip(report: pytest.TestReport | pytest.CollectReport) -> None:
 def add_logs(item: pytest.Item, report: pytest.TestReport) -> None:
     """Adds the end of each log that a local cluster has written during a failed test. A wider search could enter a
     mount that hangs."""
-    for log in sorted(item.config._tmp_path_factory.getbasetemp().glob("*[0-9]/c/node*/log")):
+    base = item.config._tmp_path_factory.getbasetemp()
+    for log in sorted(log for root in ("c", "cluster") for log in base.glob(f"*[0-9]/{root}/node*/*log")):
         with suppress(OSError):
             if log.stat().st_mtime >= report.start:
                 lines = log.read_text(errors="replace").splitlines()[-LOG_LINES:]
-                report.sections.append((f"the end of {log.parent.name}/log", "\n".join(lines)))
+                report.sections.append((f"the end of {log.parent.name}/{log.name}", "\n".join(lines)))
 
 
 @pytest.hookimpl(wrapper=True)

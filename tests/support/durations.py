@@ -3,12 +3,13 @@
     python -m tests.support.durations FILE      compares the times in FILE with tests/budgets.txt
 
 As a plugin of pytest, it prints the slowest folders and files, and the tests that need the marker `slow`. It appends
-the times of all tests to the file that CORRAL_TIMES names. The CPU time of a test includes its fixtures and daemons.
-The wall times of tests that run side by side are added.
+the times of all tests to the file that CORRAL_TIMES names, and a line for each failure to that name with `.failed`. The
+CPU time of a test includes its fixtures and daemons. The wall times of tests that run side by side are added.
 """
 
 import functools
 import os
+import re
 import sys
 from collections import Counter
 from pathlib import Path, PurePath
@@ -19,6 +20,7 @@ from tests.support.cputime import CpuClock
 
 BUDGETS = Path(__file__).parents[1] / "budgets.txt"
 FOLDERS, FILES = 10, 20
+ERROR_CHARACTERS = 600
 QUICK_SECONDS = 0.5  # A test of the engines that needs more CPU time, without its fixtures, is not quick.
 
 
@@ -29,6 +31,7 @@ class Durations:
         self._wall: Counter[str] = Counter()
         self._cpu: Counter[str] = Counter()
         self._not_quick: dict[str, float] = {}
+        self._failures: list[str] = []
 
     @functools.cached_property
     def _clock(self) -> CpuClock:
@@ -55,6 +58,8 @@ class Durations:
         self._cpu[report.nodeid] += seconds
         if report.when == "call" and seconds > QUICK_SECONDS and not {"slow", "processes"} & {*report.keywords}:
             self._not_quick[report.nodeid] = seconds
+        if report.failed:
+            self._failures.append(f"FAILED {report.nodeid}: {_error(report)}\n")
 
     def pytest_terminal_summary(self, terminalreporter, config: pytest.Config) -> None:
         if hasattr(config, "workerinput"):
@@ -71,6 +76,15 @@ class Durations:
         if path := os.environ.get("CORRAL_TIMES"):
             with open(path, "a") as times:
                 times.write("".join(f"{self._cpu[test]:.3f} {wall:.3f} {test}\n" for test, wall in self._wall.items()))
+            with open(f"{path}.failed", "a") as failed:
+                failed.writelines(self._failures)
+
+
+def _error(report: pytest.TestReport) -> str:
+    """Returns the lines of the tests that have led to a failure, and the beginning of its message."""
+    lines = re.findall(r"^(?:tests/\S+/)?(test_\w+\.py:\d+): ", report.longreprtext, re.MULTILINE)
+    message = getattr(getattr(report.longrepr, "reprcrash", None), "message", report.longreprtext)
+    return " ".join([*lines, *message.split()])[:ERROR_CHARACTERS]
 
 
 def _file(test: str) -> str:

@@ -91,6 +91,17 @@ def test_the_slowest_files_are_printed_with_the_time_of_their_children(tmp_path:
     assert len((tmp_path / "times").read_text().splitlines()) == 3
 
 
+@pytest.mark.slow
+def test_each_failure_is_noted_in_one_line(tmp_path: Path) -> None:
+    shutil.copy(ROOT / "tests/conftest.py", tmp_path)
+    (tmp_path / "test_two.py").write_text(
+        "def test_good():\n    pass\ndef test_bad():\n    raise OSError('no\\ndisk')\n"
+    )
+    variables = {"PYTHONPATH": PYTHONPATH, "CORRAL_TIMES": str(tmp_path / "times")}
+    run(sys.executable, "-m", "pytest", "-n", 1, "--durations", 1, cwd=tmp_path, **variables)
+    assert (tmp_path / "times.failed").read_text() == "FAILED test_two.py::test_bad: test_two.py:4 OSError: no disk\n"
+
+
 def test_each_excess_of_a_budget_is_printed_last() -> None:
     times = "2.0 9.0 tests/a/test_x.py::one[a b]\n4.0 1.0 tests/a/b/test_y.py::two\n1.0 1.0 tests/new/test_z.py::three"
     assert durations.compare(times, durations.budgets("# seconds\n1 tests/a/\n5 tests/a/b/  # inner\n")) == [
