@@ -14,11 +14,12 @@ import json
 import re
 import shutil
 import sys
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import pytest
 
+from corral.guests import EVACUATION_S
 from tests.integration import machines
 from tests.integration.machines import Machines
 from tests.support import builds, manual
@@ -33,7 +34,7 @@ IMAGES = "/srv/data/images"
 SEED = f"{IMAGES}/seed.iso"
 LUN = "/lun"  # In a container, systemd ignores each line of /etc/fstab with a device below /dev.
 OUTPUT = "/var/log/libvirt/qemu/{}.out"
-WAIT_SECONDS = 300
+WAIT_SECONDS = EVACUATION_S + 120
 TIED = ("GUEST_NOT_PROTECTED", "'nas' would not be restarted")
 HAS_CD = ("GUEST_CANNOT_MIGRATE", "'desk' would fail to migrate")
 
@@ -101,7 +102,8 @@ class Site:
         except AssertionError as error:
             script = "corral health; corral guest list; systemctl list-jobs; journalctl -n 20 -u 'corral*'; true"
             for name in (each for each in NAMES if not self.here.is_off(each)):
-                error.add_note(f"{name}:\n{self.here.run(name, script)}")
+                with suppress(AssertionError):  # A host that shuts down has no sshd.
+                    error.add_note(f"{name}:\n{self.here.run(name, script)}")
             raise
 
     def add_image(self, name, image, kind):
@@ -112,8 +114,8 @@ class Site:
         self.run(name, f"{INSTALL.format(guest, guest)} --disk {IMAGES}/{guest}.qcow2,{DISK} {options}")
 
     def homes(self):
-        """Returns the host of each protected guest that runs."""
-        guests = json.loads(self.run("alpha", "corral guest list --json || echo {}")).get("guests", ())
+        """Returns the host of each protected guest that runs. Before corrald has started, the JSON has an error."""
+        guests = json.loads(self.run("alpha", "corral guest list --json || true")).get("guests", ())
         return {each["name"]: NAMES[each["node"] - 1] for each in guests if each["state"] == "running"}
 
     def checks(self):
@@ -137,8 +139,13 @@ class Site:
 
     def has_booted(self, guest, *diaries, host=None):
         """Waits until a guest has printed its diaries, and checks them. Only an unprotected guest needs its `host`."""
-        host = host or self.until(lambda: self.homes().get(guest), f"the start of {guest}")
-        self.until(lambda: guest in self.run(host, "virsh list --name --state-running").split(), f"the QEMU of {guest}")
+
+        def runs_on():
+            """After a boot, the record may still name the former host."""
+            home = host or self.homes().get(guest)
+            return home and guest in self.run(home, "virsh list --name --state-running || true").split() and home
+
+        host = self.until(runs_on, f"the QEMU of {guest}")
 
         def printed():
             lines = re.findall(r"^(\w+:\S*)\n", self.run(host, f"cat -v {OUTPUT.format(guest)}"), re.MULTILINE)
