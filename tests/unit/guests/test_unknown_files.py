@@ -9,12 +9,15 @@ from pathlib import Path, PurePath
 import pytest
 
 import corral
+from corral.guests.adapters import images
+from corral.guests.pure.records import Guest, Sighting
 from corral.real.paths import exists
-from corral.snapshots import directory_restore, paths, restore_notes
+from corral.snapshots import definition, directory_restore, paths, restore_notes
 from corral.snapshots.manifest import Item, Manifest
 from corral.snapshots.replicas import points
 from corral.snapshots.subject import MIXED, NOTE, Subject
 from tests.support.plants.beside import caught_by
+from tests.unit.guests.domains import qcow2, xml_with
 
 SOURCE = Path(corral.__file__).parent
 PREDICATES = ("exists", "is_file", "is_dir", "is_symlink")
@@ -87,6 +90,26 @@ def test_a_restore_and_a_doubt_do_not_end_because_of_an_error(tmp_path, monkeypa
 @caught_by("SNAP-8", test_a_restore_and_a_doubt_do_not_end_because_of_an_error)
 def test_plant_each_error_means_a_missing_file(monkeypatch):
     monkeypatch.setattr(paths, "MISSING", range(200))
+
+
+def test_an_error_is_no_proof_that_the_images_of_a_guest_were_deleted(tmp_path, monkeypatch):
+    """Otherwise the guest would start from the older image (GUEST-4)."""
+
+    def with_disk(path):
+        source = f"<driver type='qcow2'/><source file='{path}'/><target dev='vda'/>"
+        return definition.parse(xml_with(f"<disk type='file' device='disk'>{source}</disk>"))
+
+    older, newest = qcow2(tmp_path / "older"), qcow2(tmp_path / "newest")
+    guest = Guest(with_disk(newest), 1)
+    assert not images.is_successor(with_disk(older), guest)
+    fail_at(monkeypatch, newest)
+    with pytest.raises(OSError, match="Input/output"):
+        images.is_successor(with_disk(older), guest)
+    with pytest.raises(OSError, match="Input/output"):
+        images.late_overlay(guest, Sighting(), str(tmp_path), ())
+    fail_at(monkeypatch, tmp_path)
+    with pytest.raises(OSError, match="Input/output"):
+        images.doubt(guest.definition, ())
 
 
 def test_a_damaged_directory_does_not_stop_the_plan_for_another_file(tree, monkeypatch):

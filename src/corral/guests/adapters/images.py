@@ -19,6 +19,7 @@ from corral.guests.pure.records import Guest, Sighting
 from corral.snapshots import inventory
 from corral.snapshots.definition import Definition, Obstacle, first_tie, gravest
 from corral.snapshots.inventory import Reference, Role
+from corral.snapshots.paths import exists, is_dir
 from corral.snapshots.qcow2 import backing_file, has_raw_backing
 from corral.snapshots.subject import OF_CORRAL
 
@@ -204,7 +205,7 @@ def overlays(definition: Definition, in_use: Collection[str]) -> Iterator[str]:
     """Yields the files beside the disks of a guest that have one of these disks as their backing file. It leaves out
     the files of backups, and the disks `in_use` of other guests."""
     disks = {os.path.realpath(path) for path in definition.disks.values()}
-    for directory in sorted(filter(os.path.isdir, {os.path.dirname(path) for path in definition.disks.values()})):
+    for directory in sorted(filter(is_dir, {os.path.dirname(path) for path in definition.disks.values()})):
         with os.scandir(directory) as entries:
             others = {entry.path for entry in entries if entry.path not in in_use and entry.is_file()}
         for path in sorted(others - {*definition.backups}):
@@ -226,7 +227,7 @@ def late_overlay(guest: Guest, seen: Sighting, mountpoint: str, in_use: Collecti
     An overlay is ignored if it has not changed since `last_in_use`. It is also ignored if the disk below it was written
     later, because a guest writes only to the top of a backing chain."""
     known = guest.definition
-    written = {path: os.path.getmtime(path) for path in known.disks.values() if os.path.exists(path)}
+    written = {path: os.path.getmtime(path) for path in known.disks.values() if exists(path)}
     created = min(written.values(), default=guest.recorded_at) - SNAPSHOT_S
     harmless = (*in_use, *known.backups, *known.running_backup)
     for path in _without(_in_changed_directories(mountpoint, created), harmless):
@@ -276,7 +277,8 @@ def _in_changed_directories(top: str, since: float) -> Iterator[str]:
 
 def is_successor(new: Definition, guest: Guest) -> bool:
     """Returns whether the files show that a guest has moved from its recorded disks to those of `new`, by a snapshot, a
-    commit or a copy. That is also assumed if the recorded disks were deleted."""
+    commit or a copy. That is also assumed if the recorded disks were deleted. Raises OSError if it cannot look them
+    up (SNAP-8)."""
     known = guest.definition
     former, present = ({*map(os.path.realpath, each.disks.values())} for each in (known, new))
     mirrors = {*map(os.path.realpath, known.mirrors)}
@@ -290,7 +292,7 @@ def is_successor(new: Definition, guest: Guest) -> bool:
             return bool(is_snapshot or is_commit or chain & mirrors)
         return False
 
-    return all(map(has_sign, present - former)) or not any(map(os.path.exists, former - present))
+    return all(map(has_sign, present - former)) or not any(map(exists, former - present))
 
 
 def confirmed(definition: Definition, in_use: Collection[str]) -> Definition:
