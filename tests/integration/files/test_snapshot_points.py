@@ -292,13 +292,14 @@ def test_a_repetition_completes_an_import_that_has_emptied_a_file(sites, full):
 
 
 @pytest.mark.parametrize(("removed", "named"), [("web/vars", "web/vars"), (f"swtpm/{STATE}", "swtpm")])
-def test_single_disks_end_no_restore_that_has_removed_another_file(sites, top, removed, named):
-    """A shared directory is in no snapshot, so it is never missed."""
+@pytest.mark.parametrize("is_listed", [True, False])
+def test_single_disks_end_no_restore_that_has_removed_another_file(sites, top, removed, named, is_listed):
+    """A shared directory is in no snapshot, so it is never missed. A snapshot of 0.4.0 has no list `on_datastores`."""
     stored, share = sites.store(sites.point()), top / "share"
     share.mkdir()
     device = f"<filesystem type='mount'><source dir='{share}'/><target dir='share'/></filesystem>"
     sites.known = parse(sites.known.xml.replace("</devices>", f"{device}</devices>"))
-    shared = (*stored.definition.on_datastores, str(share))
+    shared = (*stored.definition.on_datastores, str(share)) * is_listed
     stored = replace(stored, definition=replace(stored.definition, on_datastores=shared))
 
     def require_all_present():

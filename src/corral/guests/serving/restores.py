@@ -383,7 +383,9 @@ def _require_all_present(subject: Subject, prepared: Prepared) -> None:
     there |= {name for each in prepared.plan.files if each.place for name in (each.name, each.new_name)}
     there |= {each.link for each in prepared.manifest.items if each.path in prepared.plan.places}
     known, files = prepared.manifest.definition, inventory.files(prepared.definition.xml)
+    expected = {name for each in prepared.manifest.items for name in (each.named, each.link)}
+    expected.update(known.on_datastores if known else ())  # A snapshot of 0.4.0 lacks this list.
     for path in sorted({each.value for each in files if each.is_written and each.kind in CLONED}):
-        if known and _has(known.on_datastores, path) and not _has(there, path):
+        if _has(expected, path) and not _has(there, path):
             step = "restore that disk too" if path in prepared.definition.disks.values() else "restore without --disk"
             raise ClusterError(f"an earlier restore has not ended, and {path} is missing or empty; {step}")
