@@ -140,6 +140,13 @@ class Store:
 
     def use(self, mountpoint, trail):
         self.mountpoint = mountpoint
+        is_outdated = mountpoint and len(trail) < len(self._world.abandoned_for)
+        assert not is_outdated, f"MOVE-4: host {self._host.node} uses the records that were given up"
+
+    async def begin_on(self, datastore, mountpoint, trail):
+        await asyncio.sleep(self._world.latency())
+        self._world.records.clear()
+        return *trail, trail[-1], datastore
 
     async def _use(self):
         with effects.watched("", OSError):
@@ -281,7 +288,11 @@ class Ledger:
             self._host.entries[uuid] = entry
 
     def trail(self, datastore):
-        return (datastore,)
+        return self._host.trail or (datastore,)
+
+    def set_trail(self, datastore, trail):
+        self._write()
+        self._host.trail = trail
 
     def protected(self):
         return self._host.protected

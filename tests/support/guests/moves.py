@@ -448,7 +448,23 @@ async def a_guest_that_crashes_between_two_pivots_stays_protected(world):
     world.check_settled()
 
 
+async def a_host_that_was_off_ignores_the_records_on_a_lun_that_has_returned(world):
+    """No other service runs that could announce the new trail."""
+    first, second, absent = world.hosts.values()
+    await asyncio.sleep(10)
+    absent.power_off()
+    await first.service_process.call(first.requests.moves.abandon, MoveOrder("isos", "data"))
+    await asyncio.sleep(30)
+    world.abandoned_for = second.trail
+    for host in (first, second):
+        host.kill_keeper(restarts=False)
+    absent.boot()
+    await asyncio.sleep(60)
+    assert absent.trail == ("data", "data", "isos")
+
+
 STORIES = (
+    a_host_that_was_off_ignores_the_records_on_a_lun_that_has_returned,
     a_guest_that_crashes_between_two_pivots_stays_protected,
     a_tied_guest_keeps_its_rule_while_it_moves,
     an_abort_of_a_running_move_waits_for_a_failed_datastore,

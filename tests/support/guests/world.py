@@ -58,7 +58,7 @@ class Host:
         self.is_on = self.has_corrald = self.has_key = False
         self.has_network = self.has_lun = self.has_space = self.kills = self.has_secret = self.has_watchdog = True
         self.takes_snapshots, self.watchdog, self.armed, self.evacuation = True, "", "", EVACUATION_S
-        self.has_huge_pages = True
+        self.has_huge_pages, self.trail = True, ()
         self.boots = self.incarnation = self.failures = self.cd_failures = 0
         self.entries, self._stored, self.edits, self.protected, self.isos = {}, {}, {}, None, "working"
         self.libvirt = self.service = self.service_process = self.keeper = self.keeper_process = self.port = None
@@ -252,6 +252,7 @@ class World:
         self.slow_images, self.never_converge, self.deaf_hosts = {}, set(), set()
         self.foreign_overlays, self.sightings, self.unseen_ends = {}, {}, set()
         self.permanent, self.without_permanent = {}, set()  # The corrald of these nodes has no permanent statuses.
+        self.abandoned_for = ()  # Each shorter trail leads to a LUN that has returned after it was given up.
         self.owners = {}  # Each guest with a local disk or a device has the node of these.
         self._ports = None
 

@@ -392,9 +392,7 @@ class GuestMoves:
         empty directory of records on `order.to`. The other services follow when they see its announcement."""
         service = self._service
         place = await self._place_of_records(order, self._tools(service, ""))
-        if service.datastore == order.source:
-            service.find_records(await service.store.begin_on(*place, service.local.trail))
-            service.wake()
+        await service.abandon_records(order.source, *place)
 
     async def _place_of_records(self, order: MoveOrder, tools: Tools) -> tuple[str, str]:
         """Returns the name and the mount point of the datastore to which the records should move. Raises ClusterError

@@ -38,6 +38,7 @@ from corral.guests.serving.checks import Checker, Scene
 from corral.guests.serving.local import LocalHost, Machine, Observation
 from corral.guests.serving.peers import Peers
 from corral.guests.serving.recorder import Recorder
+from corral.guests.serving.trail import keep_trail, kept_trail
 from corral.guests.serving.unprotected import UnprotectedGuests
 from corral.snapshots.replicas.results import TEXT_MAX
 
@@ -256,6 +257,8 @@ class Service:
         await observe()
         if self.local.state.standby:
             self.drains_until = 0  # The host takes guests again as soon as it is resumed.
+        if self.store.mountpoint is None and self.datastore in self.local.mounts:
+            self.find_records(await kept_trail(self._cluster, self.datastore))
         self.find_records(self.peers.trail)
         if before != (self.me, self.local.promise.ends_after, self.store.mountpoint) or self.recorder.suspicious:
             self._due.set()
@@ -268,6 +271,16 @@ class Service:
         mount = self.local.mounts.get(self.datastore)
         is_used = mount is not None and (not self.local.state.standby or self.local.entries)
         self.store.use(mount.path if mount and is_used else None, self.local.trail)
+
+    async def abandon_records(self, lost: str, datastore: str, mountpoint: str) -> None:
+        """Begins an empty directory of records on `datastore` in place of that on `lost`, unless another host has given
+        those records up already. Raises ClusterError and OSError."""
+        self.find_records(await kept_trail(self._cluster, self.datastore))
+        if self.datastore == lost:
+            trail = await self.store.begin_on(datastore, mountpoint, self.local.trail)
+            await keep_trail(self._cluster, trail)
+            self.find_records(trail)
+        self._due.set()
 
     # -- the steps of the engine
 

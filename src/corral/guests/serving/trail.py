@@ -1,0 +1,28 @@
+"""Keeps the trail of `datastore drain --lost` as a permanent status.
+
+The directory on the lost LUN cannot be marked as outdated. If that LUN returns, a host that was off would therefore
+start guests from its records, unless another service has announced the new trail before (MOVE-4).
+"""
+
+from contextlib import suppress
+from typing import Final
+
+import msgspec
+
+import corral
+from corral.guests.pure.records import NAME, Trail
+
+TRAIL: Final = f"{NAME}:trail"  # The status has this name.
+
+
+async def keep_trail(cluster: corral.Cluster, trail: Trail) -> None:
+    await cluster.set_status(TRAIL, msgspec.json.encode(trail), valid=None)
+
+
+async def kept_trail(cluster: corral.Cluster, datastore: str) -> Trail:
+    """Returns the longest trail that any node has kept and that leads through `datastore`, or ()."""
+    trails = []
+    for status in (await cluster.statuses(TRAIL)).values():
+        with suppress(msgspec.DecodeError):
+            trails.append(msgspec.json.decode(status.data, type=Trail))
+    return max((each for each in trails if datastore in each), key=len, default=())
