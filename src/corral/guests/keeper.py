@@ -25,6 +25,7 @@ from corral.guests.adapters.qemu import Qemus
 from corral.guests.pure.records import TAKEN, WATCHDOG, needs_watchdog
 
 OPEN_AGAIN_S: Final = 10
+LOOK_S: Final = 1
 
 log = logging.getLogger("corral.guests")
 
@@ -90,6 +91,18 @@ class Keeper:
 
     def _entries(self) -> dict[str, Entry]:
         return {uuid: entry for uuid, entry in self._ledger.entries().items() if entry.boot == self._boot}
+
+    def has_guests(self) -> bool:
+        """Returns whether a protected guest may run on this host, or is halted."""
+        return bool(self.promise.halted) or any(each.may_run(self._boot) for each in self._entries().values())
+
+    async def wait_without_guests(self, seconds: float) -> None:
+        """Returns when this host has had no such guest for so long, counted from this call at the earliest."""
+        since = self._clock()
+        while self._clock() < since + seconds:
+            await asyncio.sleep(LOOK_S)
+            if self.has_guests():
+                since = self._clock()
 
     def guard(self) -> None:
         """Halts or continues the guests, and then feeds, arms or disarms the watchdog."""

@@ -50,7 +50,7 @@ RECONNECT_S: Final = 3600
 SILENT_S: Final = 30  # A service whose loop stands still for so long is killed, because it may hold the lock.
 START_S: Final = 300  # Before its first sign of life it holds no lock, and an overloaded host loads its modules slowly.
 WAITS: Final = 10  # Each of these two limits is divided into so many waits.
-LAST_WRITES_S: Final = 10
+LAST_WRITES_S: Final = 10  # A service that stops has so long to record the end of its last guest.
 ASK_AGAIN_S: Final = 1
 LIFE: Final = b"."  # The service sends these two bytes to the keeper.
 WAKE: Final = b"!"
@@ -156,8 +156,8 @@ def _take_lock(lock: TextIO) -> None:
 
 
 async def _keep(settings: Settings, tools: Tools, lock: TextIO) -> None:
-    ledger, stopped = Ledger(STATE, RUNTIME), _stop_event()
-    keeper = Keeper(ledger, tools, settings.watchdog, settings.isolation)
+    stopped = _stop_event()
+    keeper = Keeper(Ledger(STATE, RUNTIME), tools, settings.watchdog, settings.isolation)
     if LEAVES in os.environ:
         stopped.set()
 
@@ -173,33 +173,33 @@ async def _keep(settings: Settings, tools: Tools, lock: TextIO) -> None:
                 await cluster.close()
 
     async with asyncio.TaskGroup() as group:
-        tasks = [group.create_task(each) for each in (keeper.run(), connect(), _supervise(settings, stopped, keeper))]
+        tasks = [group.create_task(each) for each in (keeper.run(), connect())]
+        supervising = group.create_task(_supervise(settings, stopped, keeper))
         await stopped.wait()
-        asyncio.get_running_loop().add_signal_handler(signal.SIGUSR1, tasks[-1].cancel)
-        needs_successor = False
+        asyncio.get_running_loop().add_signal_handler(signal.SIGUSR1, supervising.cancel)
         with suppress(OSError):
             os.write(lock.fileno(), b"%d" % os.getpid())
-            needs_successor = LEAVES not in os.environ
-        while not (await asyncio.wait(tasks[-1:], timeout=LAST_WRITES_S))[0]:
-            if not keeper.promise.halted and not any(each.may_run(tools.boot) for each in ledger.entries().values()):
-                break
-            if needs_successor and not await _is_shutting_down():
-                needs_successor = False
-                _start_successor()
-        (keeper.hand_over if tasks[-1].cancelled() else keeper.disarm)()
+            if LEAVES not in os.environ:
+                tasks.append(group.create_task(_start_successor(keeper)))
+        ends = supervising, group.create_task(keeper.wait_without_guests(LAST_WRITES_S))
+        await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
+        (keeper.hand_over if supervising.cancelled() else keeper.disarm)()
         signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])  # Its handler ends before this process does.
-        for task in tasks:
+        for task in (*tasks, *ends):
             task.cancel()
 
 
-def _start_successor() -> None:
-    """Starts a second keeper process, which finishes the stop in the background. This process guards the guests until
-    the new keeper replaces it."""
+async def _start_successor(keeper: Keeper) -> None:
+    """Starts a second keeper process if a stop beside running guests takes too long. That one finishes the stop in the
+    background. This process guards the guests until the new keeper replaces it."""
+    await asyncio.sleep(LAST_WRITES_S)
+    if not keeper.has_guests() or await _is_shutting_down():
+        return
     log.warning("the records cannot be written now; the guests stay guarded in the background until they can")
     scope = SCOPE if systemd.is_running() else ()
     with suppress(OSError):
         command = [*scope, sys.executable, *sys.orig_argv[1:]]
-        subprocess.Popen(command, env=os.environ | {LEAVES: "1"}, start_new_session=True)
+        subprocess.Popen(command, env=os.environ | {LEAVES: "1"}, start_new_session=True)  # noqa: ASYNC220
 
 
 async def _supervise(settings: Settings, stopped: asyncio.Event, keeper: Keeper) -> None:

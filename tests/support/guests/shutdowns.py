@@ -122,14 +122,12 @@ class OrderlyHost(Host):
         self._has_left = True
 
     async def _stop_service(self):
-        """Follows `_keep` of main.py, which gives up a service without running guests after LAST_WRITES_S."""
+        """Follows `_keep` of main.py, which gives a service up after LAST_WRITES_S without guests."""
         self.stop_keeper(with_host=True)
-        while not self._has_left or self.keeper.promise.halted:
+        waiting = self.keeper_process.spawn(self.keeper.wait_without_guests(LAST_WRITES_S))
+        while not waiting.done() and (not self._has_left or self.keeper.promise.halted):
             await asyncio.sleep(1)
-            seconds = round(self.world.now - self.began_at)
-            has_guest = any(each.may_run(f"boot {self.boots}") for each in self.entries.values())
-            if seconds % LAST_WRITES_S == 0 and not (has_guest or self.keeper.promise.halted):
-                break
+            seconds = self.world.now - self.began_at
             assert seconds <= self.evacuation + 2 * LAST_WRITES_S, f"GUEST-11: host {self.node} does not go down"
         self.keeper.disarm()
         self.kill_keeper(restarts=False)
@@ -259,9 +257,7 @@ async def a_host_goes_down_although_its_killed_guest_cannot_end(world):
 
 
 async def a_host_without_its_lun_goes_down_although_its_killed_guest_cannot_end(world):
-    """This host still looks at libvirt after the kill, because it sends its testimony. It has some seconds for that
-    before its keeper looks at the guests."""
-    world.hosts[1].evacuation -= LAST_WRITES_S // 2
+    """This host still looks at libvirt after the kill, because it sends its testimony."""
     world.hosts[1].kill_service()
     await asyncio.sleep(10)
     await _slow_guest_on_the_last_host(world)
@@ -292,6 +288,31 @@ async def a_guest_moves_only_to_hosts_that_do_not_shut_down_yet(world):
     await world.all_off()
     assert (world.unclean, len(world.starts)) == (set(), 3)
     await world.boot_all()
+
+
+async def a_migration_that_fails_once_is_repeated(world):
+    """libvirt gives the emulator of a TPM only a second for its start, which a busy destination can miss."""
+
+    async def fail_once(*_):
+        del destination.receive
+        raise ClusterError("libvirt reports: the emulator of the TPM has not started")
+
+    await world.add("g", 1, 90, hosts=(1, 2))
+    destination = world.hosts[2].libvirt
+    destination.receive = fail_once
+    world.hosts[1].shut_down()
+    await asyncio.sleep(2 * ARRIVAL_S)
+    assert world.executing("g") == [world.hosts[2]]
+
+
+async def the_end_of_a_guest_is_recorded_although_the_datastore_is_slow(world):
+    """Otherwise the guest could start only after a fence. It ends just before LAST_WRITES_S have passed."""
+    await world.add("g", 1, LAST_WRITES_S - 1, hosts=(1,))
+    await asyncio.sleep(2 * DEAF_S)
+    world.latency = lambda: 0.7
+    world.hosts[1].shut_down()
+    await world.shutdowns[0]
+    assert not world.records["g"].runners, "GUEST-11"
 
 
 async def a_host_that_waits_for_its_own_guest_takes_no_other(world):
@@ -350,6 +371,8 @@ STORIES = (
     a_host_without_its_lun_goes_down_although_its_killed_guest_cannot_end,
     an_isolated_host_goes_down_although_its_halted_guest_cannot_end,
     a_guest_moves_only_to_hosts_that_do_not_shut_down_yet,
+    a_migration_that_fails_once_is_repeated,
+    the_end_of_a_guest_is_recorded_although_the_datastore_is_slow,
 )
 
 
