@@ -496,7 +496,8 @@ class LocalMember:
         if not (self.excluded or self.ended):
             self.excluded = True
             self.stopped = True
-            self.persist(ExcludedBy(view.id))
+            if not self.leaving:  # It has asked for such a view, so its links are not in doubt (CMAN-27).
+                self.persist(ExcludedBy(view.id))
             self.out.emit.append(Excluded(view))
 
     def key_removed(self) -> None:

@@ -6,7 +6,7 @@ import pytest
 
 from corral.base.engine import TICK, Received
 from corral.base.ids import MemberId, NodeIncarnation, ViewId
-from corral.base.time import SECOND
+from corral.base.time import FOREVER, SECOND
 from corral.base.view import View
 from corral.cman.events import (
     Accepted,
@@ -833,6 +833,22 @@ def test_a_leave_survives_an_abandoned_view() -> None:
     event = bench.installed(2)
     assert event.view.nodes == (2, 3, 4)
     assert life(5) in event.left
+
+
+def test_a_leaver_that_learns_of_its_removal_from_a_status_gets_no_probation() -> None:
+    """All links of a node that returns on probation count as shaky, which would hide a node with a bad port."""
+    bench = Bench().whole()
+    bench.step(3, Leave())
+    for kind in (type(bench.sent(3, object)[0]), Prepare, Promise, Propose):
+        bench.deliver(kind)
+    bench.drop(Accept)
+    bench.unlink((2, 3))
+    bench.link((2, 3))
+    bench.deliver(Status)
+    assert bench.take(3, Excluded)
+    bench.kill(3)
+    bench.start(3, incarnation=11)
+    assert bench[3].probation_ends == FOREVER, "CMAN-27"
 
 
 def test_a_leave_is_reported_until_a_view_without_the_leaver_is_active() -> None:
