@@ -190,10 +190,12 @@ async def _keep(settings: Settings, tools: Tools, lock: TextIO) -> None:
 
 
 async def _start_successor(keeper: Keeper) -> None:
-    """Starts a second keeper process if a stop beside running guests takes too long. That one finishes the stop in the
-    background. This process guards the guests until the new keeper replaces it."""
+    """Starts a second keeper process if a stop beside running guests takes too long. The new keeper finishes the stop
+    in the background, and this process guards the guests until it is replaced."""
     await asyncio.sleep(LAST_WRITES_S)
-    if not keeper.has_guests() or await _is_shutting_down():
+    while not keeper.has_guests():  # noqa: ASYNC110
+        await asyncio.sleep(LAST_WRITES_S)
+    if await _is_shutting_down():
         return
     log.warning("the records cannot be written now; the guests stay guarded in the background until they can")
     scope = SCOPE if systemd.is_running() else ()

@@ -15,7 +15,7 @@ from corral.cman import shutdown
 from corral.cman.quorum import first_record
 from corral.guests.main import LAST_WRITES_S
 from corral.guests.pure.engine import TURN_S
-from corral.guests.pure.records import End
+from corral.guests.pure.records import PRIORITY_MAX, End
 from corral.node.membership.shutdown import OUTAGE_NS
 from tests.support.guests import faults
 from tests.support.guests.libvirt import LAN, LOCAL_DISK, PLUGGED, USB, Libvirt, xml_of
@@ -305,6 +305,22 @@ async def a_migration_that_fails_once_is_repeated(world):
     assert world.executing("g") == [world.hosts[2]]
 
 
+async def a_guest_that_cannot_migrate_does_not_wait_for_the_others(world):
+    async def refuse(source, *arguments):
+        if source.name == "slow":
+            raise ClusterError("libvirt reports: the migration has failed")
+        await receive(source, *arguments)
+
+    await world.add("slow", 1, 150, hosts=(1, 2), priority=PRIORITY_MAX)
+    await world.add("busy", 1, 3, hosts=(1, 2))
+    world.never_converge.add("busy")
+    destination = world.hosts[2].libvirt
+    receive, destination.receive = destination.receive, refuse
+    world.hosts[1].shut_down()
+    await world.shutdowns[0]
+    assert not world.unclean
+
+
 async def the_end_of_a_guest_is_recorded_although_the_datastore_is_slow(world):
     """Otherwise the guest could start only after a fence. It ends just before LAST_WRITES_S have passed."""
     await world.add("g", 1, LAST_WRITES_S - 1, hosts=(1,))
@@ -372,6 +388,7 @@ STORIES = (
     an_isolated_host_goes_down_although_its_halted_guest_cannot_end,
     a_guest_moves_only_to_hosts_that_do_not_shut_down_yet,
     a_migration_that_fails_once_is_repeated,
+    a_guest_that_cannot_migrate_does_not_wait_for_the_others,
     the_end_of_a_guest_is_recorded_although_the_datastore_is_slow,
 )
 

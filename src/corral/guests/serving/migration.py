@@ -32,13 +32,18 @@ STALL_S: Final = 30  # After its first byte, it is aborted when it has sent noth
 WATCH_S: Final = 2
 AVOID_S: Final = 600  # The destination of such a migration is the last choice for so long.
 RESUME_S: Final = 2  # An evacuation looks so often for paused guests that must shut down.
+QUICK_S: Final = 15  # An evacuation repeats a migration only if it has failed so soon, because others wait.
 TARGETS_MAX: Final = 3  # A guest tries so many destinations.
 
 log = logging.getLogger("corral.guests")
 
 
-class AttemptFailed(ClusterError):
-    """A migration has begun, and has then failed or made no progress. A later attempt may succeed."""
+class Failed(ClusterError):
+    """A migration has begun, and has failed on each destination that was tried."""
+
+
+class Stalled(ClusterError):
+    """A migration has made no progress."""
 
 
 @final
@@ -58,8 +63,8 @@ class Mover:
 
     async def migrate(self, guest: Guest, node: int = 0, *, returns: bool = False, seconds: float = JOB_S) -> str:
         """Migrates a guest live to `node`. If `node` is 0, the best hosts are tried in turn. With `returns`, the record
-        notes that the guest should come back after the maintenance of this host. After a migration without progress
-        it tries no further host, so that the other guests get their turns."""
+        notes that the guest should come back after the maintenance of this host. Raises Stalled without a further
+        attempt, so that the other guests get their turns."""
         service, me = self._service, self._service.me.node
         if guest.definition.obstacle:
             raise ClusterError(f"{guest.definition.obstacle}; remove that cause first")
@@ -71,7 +76,7 @@ class Mover:
             while error := await self._send(guest, target, deadline - service.machine.clock()):
                 errors[target.node] = f"the migration to {service.label(target.node)} has failed: {error}"
                 if node or len(errors) == TARGETS_MAX or service.machine.clock() >= deadline:
-                    raise AttemptFailed(". ".join(errors.values()))
+                    raise Failed(". ".join(errors.values()))
                 target = await self._reserve(guest.uuid, node, errors)
         await service.settled(
             guest.uuid, lambda guest: not guest.runner_on(me) and not guest.definition.lacks_snapshots
@@ -79,7 +84,7 @@ class Mover:
         return f"the guest {guest.name} has migrated to {service.label(target.node)}"
 
     async def _send(self, guest: Guest, target: Host, seconds: float) -> str:
-        """Makes one attempt of a migration, and returns its error or "". Raises AttemptFailed after a stall."""
+        """Makes one attempt of a migration, and returns its error or "". Raises Stalled."""
         if seconds <= 0:
             return "no time is left"
 
@@ -97,7 +102,7 @@ class Mover:
             return ""
         self._avoided[target.node] = self._service.machine.clock() + AVOID_S
         outcome = "is aborted" if sending.done() else "libvirt has not ended it yet; see `virsh domjobinfo`"
-        raise AttemptFailed(f"the migration to {self._service.label(target.node)} has made no progress, and {outcome}")
+        raise Stalled(f"the migration to {self._service.label(target.node)} has made no progress, and {outcome}")
 
     async def _ends(self, migration: asyncio.Task[Any], uuid: str) -> bool:
         """Waits for a task that ends with the migration of a guest. Returns False if it had to abort that migration. A
@@ -155,7 +160,7 @@ class Mover:
                 cause = host.problem or "it is in maintenance" * host.is_away or cause
             elif node:
                 cause = "it runs no service corral-guests"
-            error = AttemptFailed if errors else ClusterError
+            error = Failed if errors else ClusterError
             raise error(f"{service.label(node)} cannot take it: {cause}" if node else cause)
 
         return hosts[(await service.store.decide(reserved)).destination]
@@ -301,7 +306,7 @@ class Mover:
                         try:
                             await self._evacuate(guest, migrations_end)
                         except (ClusterError, OSError) as error:
-                            if is_first and isinstance(error, AttemptFailed):
+                            if is_first and isinstance(error, Stalled):
                                 log.warning("the guest %r is tried again after the others: %r", guest.name, str(error))
                                 turns.append((guest, False))
                                 continue
@@ -352,9 +357,17 @@ class Mover:
         if service.records.guests.get(guest.uuid, guest).runners[1:]:
             arrival = asyncio.create_task(service.settled(guest.uuid, lambda it: not it.runners[1:], JOB_S))
             if not await self._ends(arrival, guest.uuid):
-                raise AttemptFailed("a migration that another program has begun has made no progress")
+                raise Stalled("a migration that another program has begun has made no progress")
             arrival.result()
-        if guest.uuid in service.local.active():
+        if guest.uuid not in service.local.active():
+            return
+        began = service.machine.clock()
+        try:
+            await self.migrate(guest, returns=True, seconds=deadline - began)
+        except Failed as error:
+            if service.machine.clock() > began + QUICK_S:
+                raise
+            log.warning("the migration of the guest %r is repeated: %r", guest.name, str(error))
             await self.migrate(guest, returns=True, seconds=deadline - service.machine.clock())
 
 
