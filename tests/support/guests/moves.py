@@ -6,6 +6,7 @@ only the files and the block jobs are a model.
 
 import asyncio
 import errno
+import json
 import sys
 from contextlib import suppress
 from contextvars import Context
@@ -20,8 +21,10 @@ from corral.guests.adapters.movefiles import Plan
 from corral.guests.pure import states
 from corral.guests.pure.records import MovedFile, MoveOrder
 from corral.guests.serving import chores
+from corral.guests.serving.census import COMPARE_S
 from corral.guests.serving.migration import DRAIN_S
 from corral.guests.serving.moves import GuestMoves, Tools
+from corral.guests.serving.trail import TRAIL
 from corral.snapshots import editing
 from tests.support.guests import effects, faults
 from tests.support.guests.cluster import datastore_of
@@ -463,7 +466,21 @@ async def a_host_that_was_off_ignores_the_records_on_a_lun_that_has_returned(wor
     assert absent.trail == ("data", "data", "isos")
 
 
+async def the_cluster_keeps_the_newest_trail_as_soon_as_it_can(world):
+    first = world.hosts[1]
+    world.without_permanent = {*world.hosts}
+    await asyncio.sleep(10)
+    await first.service_process.call(first.requests.moves.abandon, MoveOrder("isos", "data"))
+    assert first.trail == ("data", "data", "isos")
+    world.without_permanent = set()
+    for trail in (first.trail, (*first.trail, "isos", "data")):
+        first.service.find_records(trail)
+        await asyncio.sleep(COMPARE_S + 60)
+        assert json.loads(world.permanent[TRAIL]) == [*trail]
+
+
 STORIES = (
+    the_cluster_keeps_the_newest_trail_as_soon_as_it_can,
     a_host_that_was_off_ignores_the_records_on_a_lun_that_has_returned,
     a_guest_that_crashes_between_two_pivots_stays_protected,
     a_tied_guest_keeps_its_rule_while_it_moves,

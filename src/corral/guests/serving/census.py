@@ -1,4 +1,4 @@
-"""Keeps the permanent status about the protected guests equal to their records."""
+"""Keeps the permanent statuses about the protected guests equal to their records."""
 
 import asyncio
 import logging
@@ -12,6 +12,7 @@ import corral
 from corral.guests.pure.census import CENSUS, Census, census_of, decode_census
 from corral.guests.serving.checks import Scene
 from corral.guests.serving.local import LocalHost
+from corral.guests.serving.trail import keep_trail
 
 COMPARE_S: Final = 300  # Another host may have written an outdated census just before it has failed.
 RETRY_S: Final = 30
@@ -79,4 +80,5 @@ class CensusTaker:
         if not self.is_foreign:
             if (copies or {None}) != {own}:
                 await self._cluster.set_status(CENSUS, msgspec.json.encode(own) if own else None, valid=None)
+            await keep_trail(self._cluster, self._local.trail)
             self._due, self._error = self._clock() + COMPARE_S, ""

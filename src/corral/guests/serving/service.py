@@ -278,7 +278,8 @@ class Service:
         self.find_records(await kept_trail(self._cluster, self.datastore))
         if self.datastore == lost:
             trail = await self.store.begin_on(datastore, mountpoint, self.local.trail)
-            await keep_trail(self._cluster, trail)
+            with suppress(corral.ClusterError):  # The census repeats this, and logs the error.
+                await keep_trail(self._cluster, trail)
             self.find_records(trail)
         self._due.set()
 

@@ -1,7 +1,7 @@
-"""Keeps the trail of `datastore drain --lost` as a permanent status.
+"""Keeps the trail of the records as a permanent status, once they have moved.
 
-The directory on the lost LUN cannot be marked as outdated. If that LUN returns, a host that was off would therefore
-start guests from its records, unless another service has announced the new trail before (MOVE-4).
+`drain --lost` cannot mark the directory on the lost LUN as outdated. If that LUN returns, a host that was off would
+therefore start guests from its records, unless another service has announced the new trail before (MOVE-4).
 """
 
 from contextlib import suppress
@@ -16,7 +16,9 @@ TRAIL: Final = f"{NAME}:trail"  # The status has this name.
 
 
 async def keep_trail(cluster: corral.Cluster, trail: Trail) -> None:
-    await cluster.set_status(TRAIL, msgspec.json.encode(trail), valid=None)
+    """Replaces a shorter trail. Raises ClusterError, for example beside a corrald before 0.4.0."""
+    if len(trail) > 1 and len(trail) > len(await kept_trail(cluster, trail[-1])):
+        await cluster.set_status(TRAIL, msgspec.json.encode(trail), valid=None)
 
 
 async def kept_trail(cluster: corral.Cluster, datastore: str) -> Trail:
