@@ -23,12 +23,12 @@ SOURCE = Path(corral.__file__).parent
 PREDICATES = ("exists", "is_file", "is_dir", "is_symlink")
 
 
-def fail_at(monkeypatch, path):
+def fail_at(monkeypatch, path, number=errno.EIO):
     """Lets each lookup and each listing of that path fail."""
 
     def call(real, asked, *arguments, **options):
         if str(asked) == str(path):
-            raise OSError(errno.EIO, "Input/output error")
+            raise OSError(number, os.strerror(number))
         return real(asked, *arguments, **options)
 
     for name in ("stat", "lstat", "scandir"):
@@ -110,6 +110,8 @@ def test_an_error_is_no_proof_that_the_images_of_a_guest_were_deleted(tmp_path, 
     fail_at(monkeypatch, tmp_path)
     with pytest.raises(OSError, match="Input/output"):
         images.doubt(guest.definition, ())
+    fail_at(monkeypatch, tmp_path, errno.EACCES)  # Only QEMU may enter a private directory on NFS.
+    assert not images.doubt(guest.definition, ())
 
 
 def test_a_damaged_directory_does_not_stop_the_plan_for_another_file(tree, monkeypatch):

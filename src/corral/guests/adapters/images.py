@@ -6,7 +6,7 @@ the files, and `doubt` and `late_overlay` look for that before a start (GUEST-4)
 
 import os
 from collections import defaultdict, deque
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import cache
 from itertools import islice
@@ -28,6 +28,14 @@ SEARCH_MAX: Final = 2000  # The search for an overlay looks at so many names on 
 SNAPSHOT_S: Final = 600  # An overlay is created at most this long before the last write to the disk below it.
 LAG_S: Final = 60  # The time of an overlay with data is at most this much older than that of the disk below it.
 SWITCH_S: Final = 10  # The time of a file, and libvirt's report of a snapshot, may each be some seconds behind.
+
+
+def _is_found(path: str, check: Callable[[str], bool] = exists) -> bool:
+    """Raises OSError if the lookup fails (SNAP-8). A local file counts as missing if root may not look it up, as on NFS
+    with root_squash."""
+    with suppress(PermissionError):
+        return check(path)
+    return False
 
 
 def _chain(path: str) -> Iterator[str]:
@@ -205,7 +213,8 @@ def overlays(definition: Definition, in_use: Collection[str]) -> Iterator[str]:
     """Yields the files beside the disks of a guest that have one of these disks as their backing file. It leaves out
     the files of backups, and the disks `in_use` of other guests."""
     disks = {os.path.realpath(path) for path in definition.disks.values()}
-    for directory in sorted(filter(is_dir, {os.path.dirname(path) for path in definition.disks.values()})):
+    directories = {os.path.dirname(path) for path in definition.disks.values()}
+    for directory in sorted(each for each in directories if _is_found(each, is_dir)):
         with os.scandir(directory) as entries:
             others = {entry.path for entry in entries if entry.path not in in_use and entry.is_file()}
         for path in sorted(others - {*definition.backups}):
@@ -227,7 +236,7 @@ def late_overlay(guest: Guest, seen: Sighting, mountpoint: str, in_use: Collecti
     An overlay is ignored if it has not changed since `last_in_use`. It is also ignored if the disk below it was written
     later, because a guest writes only to the top of a backing chain."""
     known = guest.definition
-    written = {path: os.path.getmtime(path) for path in known.disks.values() if exists(path)}
+    written = {path: os.path.getmtime(path) for path in known.disks.values() if _is_found(path)}
     created = min(written.values(), default=guest.recorded_at) - SNAPSHOT_S
     harmless = (*in_use, *known.backups, *known.running_backup)
     for path in _without(_in_changed_directories(mountpoint, created), harmless):
@@ -292,7 +301,7 @@ def is_successor(new: Definition, guest: Guest) -> bool:
             return bool(is_snapshot or is_commit or chain & mirrors)
         return False
 
-    return all(map(has_sign, present - former)) or not any(map(exists, former - present))
+    return all(map(has_sign, present - former)) or not any(map(_is_found, former - present))
 
 
 def confirmed(definition: Definition, in_use: Collection[str]) -> Definition:
