@@ -1,8 +1,8 @@
 """The checker of GUEST-10. It collects the changes that each request makes in libvirt, in the records and in files.
 
-An error is a refusal unless a call on libvirt or on a datastore has failed during that request, or the guest of a move
-has restarted on another host. A move or a restore may find its obstacle after its first write, so a record counts as
-changed only if that write is not taken back.
+An error is a refusal unless a call on libvirt or on a datastore has failed during that request. Nor is that of a move
+whose service has hung, or whose guest has restarted on another host. A move or a restore may find its obstacle after
+its first write, so a record counts as changed only if that write is not taken back.
 """
 
 from contextlib import contextmanager
@@ -65,15 +65,16 @@ def _homes(records):
     return [each if isinstance(each, str) else each.home for each in records.values()]
 
 
-async def checked(answer, data, records):
-    """Lets the service answer a request. Call it in a task of its own. `records` are those of the world."""
+async def checked(answer, data, host):
+    """Lets the service of a host answer a request. Call it in a task of its own."""
     request = msgspec.json.decode(data, type=verbs.AnyRequest)
     _of_request.set(effects := Effects())
-    homes = _homes(records)
+    records = host.world.records
+    before = _homes(records), host.service_hangs
     error = msgspec.json.decode(reply := await answer(data), type=verbs.Reply).error
     is_look = isinstance(request, LOOKS) or (type(request) is verbs.Schedule and not request.force)
     has_failed = effects.has_failure or error.startswith("a datastore fails")
-    has_failed |= isinstance(request, verbs.Move) and homes != _homes(records)
+    has_failed |= isinstance(request, verbs.Move) and before != (_homes(records), host.service_hangs)
     if is_look or (error and not has_failed):
         changes = [*effects.changes]
         for (uuid, name), (old, new) in effects.fields.items():

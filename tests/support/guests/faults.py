@@ -164,6 +164,7 @@ def _held(process):
 
 
 def service_hangs(world, host):
+    host.service_hangs += 1
     return _held(host.service_process)
 
 

@@ -59,11 +59,11 @@ class Host:
         self.has_network = self.has_lun = self.has_space = self.kills = self.has_secret = self.has_watchdog = True
         self.takes_snapshots, self.watchdog, self.armed, self.evacuation = True, "", "", EVACUATION_S
         self.has_huge_pages, self.trail = True, ()
-        self.boots = self.incarnation = self.failures = self.cd_failures = 0
+        self.boots = self.incarnation = self.failures = self.cd_failures = self.service_hangs = 0
         self.entries, self._stored, self.edits, self.protected, self.isos = {}, {}, {}, None, "working"
         self.libvirt = self.service = self.service_process = self.keeper = self.keeper_process = self.port = None
         self.viewer = self.status = self.promise = self.resets_at = self.restarts_until = self.lun_lost_at = None
-        self.lease = self.contact = -1e6
+        self.lease = self.contact = self.isolated_at = -1e6
         self.mount, self.members, self._view = "waiting", None, None
 
     def boot(self):
@@ -226,7 +226,7 @@ class Host:
         if self.service is None or not self.service.joined.is_set():
             raise corral.ClusterError("the service does not run")
         data = msgspec.json.encode(getattr(verbs, verb.title())(name, **fields))
-        answer = await self.service_process.call(effects.checked, self.requests.answer, data, self.world.records)
+        answer = await self.service_process.call(effects.checked, self.requests.answer, data, self)
         reply = msgspec.json.decode(answer, type=verbs.Reply)
         if reply.error:
             raise (corral.Busy if reply.is_busy else corral.ClusterError)(reply.error)
@@ -396,6 +396,8 @@ class World:
     def _follow(self, host):
         now, reaches_disk = self.now, host.has_lun and self.has_array
         is_member = host.node in self.quorum and self.members.get(host.node) == host.incarnation
+        if now - host.contact > ISOLATION_S:
+            host.isolated_at = now
         if is_member:
             host.lease = host.contact = now + LEASE
         if host.has_corrald and host.has_key and reaches_disk:
@@ -524,6 +526,7 @@ class World:
     def check_isolated(self, host):
         self.note(f"the keeper of host {host.node} halts a guest")
         is_repeated = any(each.is_halted or each.continued_at for each in host.libvirt.domains.values())
-        assert is_repeated or self.now - host.contact > ISOLATION_S - 6, (
+        has_just_returned = self.now < host.isolated_at + ISOLATION_S / 30  # The keeper has not asked again yet.
+        assert is_repeated or has_just_returned or self.now - host.contact > ISOLATION_S - 6, (
             f"GUEST-6: host {host.node} halts a guest, and is not isolated"
         )
