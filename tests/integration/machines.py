@@ -122,19 +122,6 @@ def have_systemd(system: str = "/") -> bool:
     return (Path(system) / SYSTEMD).exists() and (GROUPS / "cgroup.procs").exists()
 
 
-def libraries() -> Path:
-    """Returns a directory with the libraries for the Python of the machines. It stands in for the package index, which
-    the network of the operator does not reach."""
-
-    def download(directory: str) -> None:
-        version = subprocess.check_output(["/usr/bin/python3", "-c", "import sys; print(*sys.version_info[:2])"])
-        platform = wheels.here()._replace(python=tuple(map(int, version.split())))
-        os.makedirs(directory)
-        wheels.collect(platform, wheels.libraries(platform), Path(directory))
-
-    return builds.made_by(str(builds.ROOT / "pyproject.toml"), "libraries", download, "msgspec-*.whl").parent
-
-
 @contextlib.contextmanager
 def loop_device(image: Path, size: int = 128 << 20, sector: int = 512) -> Iterator[str]:
     """Makes an image, and returns a block device with it. Skips the test if there is none."""
@@ -171,8 +158,7 @@ class Machines:
             self.network = netns.Network(len(names) + 1)
             stack.callback(self.network.close)
             # A command of the operator begins with these words. It would otherwise compile corral for minutes.
-            index = "PIP_NO_INDEX=1", f"PIP_FIND_LINKS={libraries()}"
-            self.as_operator = [*self.network.enter(len(names) + 1), "env", "CORRAL_PURE=1", *index]
+            self.as_operator = [*self.network.enter(len(names) + 1), "env", "CORRAL_PURE=1", *builds.index()]
             for node, name in enumerate(names, 1):
                 variables = {
                     "DIRECTORY": directory / name,

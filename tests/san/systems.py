@@ -9,6 +9,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from corral.deploy.adapters.builds import TOOLS
 from corral.guests.pure.records import ISOLATION_S
 from tests.support import builds, proxmox
 from tests.support.san import shape as names
@@ -73,7 +74,8 @@ class Corral:
 
     def _command(self, *words: object) -> list[object]:
         compiling = ["env", "--unset=CORRAL_PURE", f"XDG_CACHE_HOME={builds.KEPT}"] * self.setup.compiled
-        return [*self.rig.enter(), *self._release, *compiling, CORRAL, *map(str, words)]
+        index = [] if self.setup.installed else builds.index(*TOOLS * self.setup.compiled)
+        return [*self.rig.enter(), *index, *self._release, *compiling, CORRAL, *map(str, words)]
 
     def _as_operator(self, *words: object) -> "subprocess.CompletedProcess[str]":
         return subprocess.run(self._command(*words), capture_output=True, text=True, timeout=INIT_SECONDS)

@@ -21,6 +21,7 @@ from functools import partial
 from pathlib import Path
 from unittest import SkipTest
 
+from corral.deploy.adapters import wheels
 from tests.support.archives import extract
 from tests.support.forms import sized
 
@@ -157,6 +158,20 @@ def debian_root(kind: str, *arguments: str) -> Path:
 def made_by(module: str, kind: str, build: Callable[[str], object], suffix: str) -> Path:
     """Returns the file that `build` writes into a directory, and builds it again if the file `module` changes."""
     return _built(kind, [str(Path(module).relative_to(ROOT))], build, suffix)
+
+
+def index(*tools: str) -> list[str]:
+    """Returns the variables that give pip a directory in place of the package index, which the network of an operator
+    does not reach. It has corral's libraries and these tools for the Python of the system."""
+
+    def download(directory: str) -> None:
+        version = subprocess.check_output(["/usr/bin/python3", "-c", "import sys; print(*sys.version_info[:2])"])
+        platform = wheels.here()._replace(python=tuple(map(int, version.split())))
+        os.makedirs(directory)
+        wheels.collect(platform, [*wheels.libraries(platform), *tools], Path(directory))
+
+    wheel = _built("+".join(("libraries", *tools)), ["pyproject.toml"], download, "msgspec-*.whl")
+    return ["PIP_NO_INDEX=1", f"PIP_FIND_LINKS={wheel.parent}"]
 
 
 def debian_files(*packages: str) -> Path:

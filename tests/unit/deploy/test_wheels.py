@@ -104,6 +104,22 @@ def test_one_host_compiles_for_all_that_fit_and_only_a_change_compiles_again(
 
 
 @pytest.mark.usefixtures("sources")
+def test_this_machine_compiles_with_the_python_of_its_system_if_the_hosts_have_that(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def build(site: builds.Site, *_: object) -> Path:
+        assert (site.shell.name, site.python) == ("this machine", str(python))
+        (tmp_path / COMPILED).touch()
+        return tmp_path / COMPILED
+
+    (python := tmp_path / "python3.99").write_text("#!/bin/sh\necho 3,99,x86_64,2.36,True")
+    python.chmod(0o755)
+    monkeypatch.setattr(os, "defpath", str(tmp_path))
+    monkeypatch.setattr(builds, "_build", build)
+    assert builds.provide([host("alpha", can_build=True)], tmp_path, print)[OTHER].name == COMPILED
+
+
+@pytest.mark.usefixtures("sources")
 @pytest.mark.parametrize("is_chosen", [False, True])
 def test_pure_python_is_reported_unless_it_was_chosen(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_chosen: bool

@@ -162,8 +162,8 @@ def _compiled(target: Platform, hosts: Sequence[Site], directory: Path, tell: Ca
     cache = Cache()
     if (wheel := cache.find(target)) is not None:
         return wheel
-    here = Here("this machine")
-    builders = [(look(here, here.python), str(cache.root))] if target.takes_from(wheels.here()) else []
+    own = _own_site(target.python)
+    builders = [(own, str(cache.root))] if own and target.takes_from(own.platform) else []
     builders += [(host, ON_HOST) for host in hosts if host.can_build and target.takes_from(host.platform)][:1]
     failures = []
     for site, place in builders:
@@ -179,6 +179,15 @@ def _compiled(target: Platform, hosts: Sequence[Site], directory: Path, tell: Ca
             return wheel
     lack = "neither this machine nor a host has a C compiler with the headers of Python {}.{} for {}"
     raise ClusterError("; ".join(failures) or lack.format(*target.python, target.machine))
+
+
+def _own_site(version: tuple[int, int]) -> Site | None:
+    """Returns this machine with a Python of that version: the running one, or that of its system."""
+    here = Here("this machine")
+    if version == wheels.here().python:
+        return look(here, here.python)
+    python = shutil.which("python{}.{}".format(*version), path=os.defpath)
+    return look(here, python) if python else None
 
 
 def _build(site: Site, place: str, digest: str, directory: Path) -> Path:
