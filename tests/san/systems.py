@@ -125,6 +125,7 @@ class Corral:
         if self.setup.release:
             self.rig.install(source=(wheel := builds.released_wheel(self.setup.release)))
             shutil.unpack_archive(wheel, self.rig.directory / "release", "zip")
+            builds.supply_system_calls(self.rig.directory / "release")
             self._release = [f"PYTHONPATH={self.rig.directory}/release"]
         elif self.setup.installed:
             self.rig.install(source=self.source)
