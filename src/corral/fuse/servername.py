@@ -55,7 +55,7 @@ def is_barrier(thread: int) -> bool:
 
 
 def is_guardian(process: int) -> bool:
-    """Returns whether a living process has the name GUARDIAN, which it takes after its imports."""
+    """Returns whether a process is a living guardian. A guardian takes its name only after its imports."""
     return _name_of(process) == GUARDIAN and not has_died(process)
 
 

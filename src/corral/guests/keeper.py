@@ -97,7 +97,7 @@ class Keeper:
         return bool(self.promise.halted) or any(each.may_run(self._boot) for each in self._entries().values())
 
     async def wait_without_guests(self, seconds: float) -> None:
-        """Returns when this host has had no such guest for so long, counted from this call at the earliest."""
+        """Waits until `has_guests` has been false for `seconds`. The time before this call does not count."""
         since = self._clock()
         while self._clock() < since + seconds:
             await asyncio.sleep(LOOK_S)

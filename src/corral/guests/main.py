@@ -190,8 +190,9 @@ async def _keep(settings: Settings, tools: Tools, lock: TextIO) -> None:
 
 
 async def _start_successor(keeper: Keeper) -> None:
-    """Starts a second keeper process if a stop beside running guests takes too long. The new keeper finishes the stop
-    in the background, and this process guards the guests until it is replaced."""
+    """Starts a second keeper process if the service has not stopped after LAST_WRITES_S, guests still run, and the host
+    does not shut down. The new keeper finishes the stop in the background. This process guards the guests until the
+    new keeper replaces it."""
     await asyncio.sleep(LAST_WRITES_S)
     while not keeper.has_guests():  # noqa: ASYNC110
         await asyncio.sleep(LAST_WRITES_S)

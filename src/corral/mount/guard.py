@@ -61,8 +61,8 @@ class Guard:
 
     @property
     def has_started(self) -> bool:
-        """Decides RESTART-26. Until then the guardian can fail in its imports, as during an installation. The channel
-        would still accept the hand-over, and the mount point would end with that guardian."""
+        """Returns whether the guardian has finished its imports, which can fail during an installation (RESTART-26).
+        If the mount were handed over before that, its mount point would end with such a failure."""
         return is_guardian(self._guardian.pid)
 
     def make_final(self) -> None:

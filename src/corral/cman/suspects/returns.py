@@ -75,7 +75,8 @@ class Returns:
         record.suspected_at = now
 
     def _count(self, now: Instant, node: NodeId) -> list[ReturnDelayed]:
-        """Counts an exclusion of the named node, also when its fence has left the reports without a suspect."""
+        """Counts the exclusion of the suspect if a view has newly left it out, and returns its new wait. `node` is the
+        named suspect, because the heartbeats point to no node once that node is fenced."""
         if node not in self._uncounted:
             return []
         self._uncounted.remove(node)

@@ -182,7 +182,8 @@ def _compiled(target: Platform, hosts: Sequence[Site], directory: Path, tell: Ca
 
 
 def _own_site(version: tuple[int, int]) -> Site | None:
-    """Returns this machine with a Python of that version: the running one, or that of its system."""
+    """Returns the operator's machine as a site for a build with this version of Python, or None if it has no such
+    Python. The running Python comes before the Python of the system."""
     here = Here("this machine")
     if version == wheels.here().python:
         return look(here, here.python)

@@ -31,8 +31,8 @@ SWITCH_S: Final = 10  # The time of a file, and libvirt's report of a snapshot, 
 
 
 def _is_found(path: str, check: Callable[[str], bool] = exists) -> bool:
-    """Raises OSError if the lookup fails (SNAP-8). A local file counts as missing if root may not look it up, as on NFS
-    with root_squash."""
+    """Returns whether a path passes `check`. A path that root may not look up, as on NFS with root_squash, counts as
+    missing. Any other failure of the lookup raises OSError (SNAP-8)."""
     with suppress(PermissionError):
         return check(path)
     return False

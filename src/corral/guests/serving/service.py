@@ -273,8 +273,8 @@ class Service:
         self.store.use(mount.path if mount and is_used else None, self.local.trail)
 
     async def abandon_records(self, lost: str, datastore: str, mountpoint: str) -> None:
-        """Begins an empty directory of records on `datastore` in place of that on `lost`, unless another host has given
-        those records up already. Raises ClusterError and OSError."""
+        """Gives up the records of the guests on the datastore `lost`, and starts with no records on `datastore`. If
+        another host has done that already, this service only follows it. Raises ClusterError and OSError."""
         self.find_records(await kept_trail(self._cluster, self.datastore))
         if self.datastore == lost:
             trail = await self.store.begin_on(datastore, mountpoint, self.local.trail)

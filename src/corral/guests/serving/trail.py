@@ -1,4 +1,4 @@
-"""Keeps the trail of the records as a permanent status, once they have moved.
+"""Stores the trail as a permanent status. The trail lists the datastores on which the records of the guests have been.
 
 `drain --lost` cannot mark the directory on the lost LUN as outdated. If that LUN returns, a host that was off would
 therefore start guests from its records, unless another service has announced the new trail before (MOVE-4).
@@ -16,13 +16,14 @@ TRAIL: Final = f"{NAME}:trail"  # The status has this name.
 
 
 async def keep_trail(cluster: corral.Cluster, trail: Trail) -> None:
-    """Replaces a shorter trail. Raises ClusterError, for example beside a corrald before 0.4.0."""
+    """Stores a trail in the cluster, if the records have ever moved and the stored trail is shorter. Raises
+    ClusterError, for example beside a corrald before 0.4.0."""
     if len(trail) > 1 and len(trail) > len(await kept_trail(cluster, trail[-1])):
         await cluster.set_status(TRAIL, msgspec.json.encode(trail), valid=None)
 
 
 async def kept_trail(cluster: corral.Cluster, datastore: str) -> Trail:
-    """Returns the longest trail that any node has kept and that leads through `datastore`, or ()."""
+    """Asks all nodes for the stored trail, and returns the longest one that includes `datastore`, or ()."""
     trails = []
     for status in (await cluster.statuses(TRAIL)).values():
         with suppress(msgspec.DecodeError):
