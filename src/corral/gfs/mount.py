@@ -146,6 +146,7 @@ async def _replay_own(filesystem: GfsFilesystem) -> Journal:
         filesystem.recovery.found_open[slot] = state.head.sequence
     if state.images:
         filesystem.recovery.replayed.append(slot)
+        filesystem.recovery.note_parking(state)
         await volume.read_system()
     return make_journal(filesystem, ring, state.next_sequence, state.next_position)
 

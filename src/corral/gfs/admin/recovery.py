@@ -14,6 +14,7 @@ cannot tell. So the next one looks for such files again when the first one has l
            state.
   GFS-178  When a round finishes, every journal without an owner is clean, and no write of a replay is under way.
   GFS-179  One survivor reads the journal of a failed mount, and a mount that may write tidies up after it.
+  GFS-194  The mount that replays a journal releases the parked extents of the dinodes in it, unless it is read-only.
 
 Every step may be repeated, so if the node that recovers a journal fails, another does so in the next round. If it
 learns only that a newer round has begun, it goes on, and the newer round waits for it: its writes under way could
@@ -31,7 +32,7 @@ from corral.gfs.admin.jadd import Journals
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.format import BlockDamaged
 from corral.gfs.journal.replay import JournalDamaged, JournalState, replay_slot
-from corral.gfs.locking.glock import EX, JOURNAL, NOEXP, Glock
+from corral.gfs.locking.glock import EX, JOURNAL, NOEXP, SH, Glock
 from corral.gfs.ops.references import References
 from corral.gfs.space.totals import Totals
 from corral.gfs.volume import Volume
@@ -63,6 +64,7 @@ class JournalRecovery:
         self.found_open: dict[int, int] = {}  # By slot, this is the sequence of the last head that was replayed here.
         self.scan_wanted = False  # a failed node, or an earlier mount, may have left unlinked inodes
         self.unmerged: set[int] = set()  # recovered slots whose statfs changes may not be in the totals yet
+        self.parking: set[tuple[int, int]] = set()  # These replayed files have parked extents: (number, formal).
         self.failed: dict[int, str] = {}  # slots whose replay failed: the gate stays closed
         self.damage = ""  # the reason why no node can replay a journal, until a round has replayed all
         self.replaying: int | None = None  # the slot whose journal is being replayed, or waited for
@@ -202,7 +204,16 @@ class JournalRecovery:
             self.replayed.append(slot)
             self.found_open[slot] = state.head.sequence
             self.scan_wanted = True
+        self.note_parking(state)
         self.unmerged.add(slot)
+
+    def note_parking(self, state: JournalState) -> None:
+        """Notes the files with parked extents in a replayed journal, because no program may ever open them again."""
+        for number, image in state.images.items():
+            if fmt.HEADER.unpack_from(image)[1] == fmt.DINODE:
+                head = fmt.DINODE_HEAD.unpack_from(image, fmt.HEADER_SIZE)
+                if head[12] & fmt.PARKS:
+                    self.parking.add((number, head[0]))
 
     async def _erase_freed(self, state: JournalState) -> None:
         """Writes zeros over dinodes that the failed node had freed, because it may not have done so itself, and their
@@ -229,11 +240,12 @@ class JournalRecovery:
 
     @property
     def leaves_work(self) -> bool:
-        return self.scan_wanted or bool(self.unmerged) or self._untidy is not None
+        return self.scan_wanted or bool(self.unmerged or self.parking) or self._untidy is not None
 
     def give_up_work(self) -> None:
         self.scan_wanted = False
         self.unmerged.clear()
+        self.parking.clear()
         self._untidy = None
 
     async def _is_first_writer(self, round: Round) -> bool:
@@ -260,6 +272,10 @@ class JournalRecovery:
             self.unmerged.discard(slot)
             with changes:
                 await self.totals.publish_for(slot)
+        while self.parking:  # The read of such a dinode begins its release (ops/releases.py).
+            self.parking.discard(file := min(self.parking))
+            with suppress(OSError):  # The file has been removed, or is damaged.
+                self.volume.drop(await self.volume.hold_named(*file, SH), SH)
         if self.scan_wanted and changes.enter_nowait():
             self.scan_wanted = False
             with changes:

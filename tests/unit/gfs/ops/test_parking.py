@@ -11,6 +11,7 @@ import pytest
 from corral.api.gfs import FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, FALLOC_ZERO_RANGE, O_DIRECT, O_RDWR, ROOT
 from corral.base.time import SECOND
 from corral.fuse import protocol as p
+from corral.gfs.admin.recovery import JournalRecovery
 from corral.gfs.cache.grants import Grant
 from corral.gfs.disk import extent
 from corral.gfs.disk import format as fmt
@@ -92,6 +93,26 @@ def cut_off(m):
     """Leaves a disk without a mount that has the parked extents in their places."""
     m.fs.content.releases._passes.clear()
     m.run(m.fs.destroy())
+
+
+def test_parked_space_returns_after_a_crash_without_an_access_to_the_file():
+    for slot in (0, 1):
+        m = enabled()
+        m.rm("a")
+        m.sync()
+        before = free(m)
+        fallocate(m, "b", 16, 100, PUNCH)
+        m.sync()
+        assert free(m) == before
+        m.world.abandon()
+        m.mount(slot)
+        m.run(m.world.sleep_until(m.world.now() + 2 * SECOND))
+        assert free(m) >= before + 100, "GFS-194"
+
+
+@caught_by("GFS-194", test_parked_space_returns_after_a_crash_without_an_access_to_the_file)
+def test_plant_a_replay_forgets_parked_extents(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(JournalRecovery, "note_parking", lambda *_: None)
 
 
 def test_each_kind_of_change_parks_and_a_second_later_the_space_returns():
