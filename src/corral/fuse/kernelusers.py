@@ -1,12 +1,16 @@
 """Finds the users of a mount that are not processes: loop devices, and the kernel's NFS server.
 
 The search reads /sys and /proc only, so it never waits for the mount.
+
+  FUSE-46  A change of a name or an attribute by an NFS server is durable before its reply.
 """
 
 import os
 import re
+import time
 from collections.abc import Iterator
 from contextlib import suppress
+from functools import lru_cache
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -18,6 +22,7 @@ from corral.real.proc.tree import Process
 BLOCK_DEVICES: Final = Path("/sys/block")
 NFS_CLIENTS: Final = Path("/proc/fs/nfsd/clients")
 NFSD: Final = "nfsd"
+GANESHA: Final = b"ganesha.nfsd"
 _NFS_STATE: Final = re.compile(rb'superblock: "00:([0-9a-f]+):(\d+)"')
 
 
@@ -98,3 +103,19 @@ def kernel_users(connection: int, paths: dict[int, bytes]) -> dict[int, list[str
 
 def is_nfs_server(process: Process) -> bool:
     return process.is_of_kernel and name_of(process.pid) in (b"nfsd", b"lockd")
+
+
+def confirms_changes(thread: int) -> bool:
+    """Returns whether a thread belongs to an NFS server. Such a server confirms a change to its client without a call
+    that reaches a FUSE filesystem. A thread outside the mount's namespace of pids has the number 0, and may be one."""
+    try:
+        # A thread of the kernel has no session. The daemon leads its own one, and gives its threads other names.
+        return not thread or _is_named_like_a_server(os.getsid(thread) or thread, int(time.monotonic()))
+    except OSError:  # The caller has been killed.
+        return False
+
+
+@lru_cache(maxsize=256)
+def _is_named_like_a_server(pid: int, _second: int) -> bool:
+    """The result is kept for a second at most, because a pid is used again."""
+    return name_of(pid) in (NFSD.encode(), GANESHA)

@@ -50,6 +50,7 @@ from corral.fuse.ioctl import (
     trimming,
     zeros,
 )
+from corral.fuse.kernelusers import confirms_changes
 from corral.fuse.restart.detours import Detours
 from corral.fuse.restart.ledger import CLONING, DIRECTORY, FLAGS, Ledger
 from corral.fuse.restart.losses import is_sync_by_open, refuse_second_open, remember_failed_open, report_loss
@@ -389,6 +390,8 @@ class FuseOperations:
         # The server must clear the setuid bits. The request does not show privileges, so only root keeps them.
         if head[4]:
             await self.filesystem.setattr(node, Changes(kill_suidgid=True), handle, _caller(head))
+        elif confirms_changes(head[6]):  # For any other user, the change of the bits has committed (FUSE-46).
+            await self.filesystem.fsync(node, handle, data_only=False)
         return b""
 
     async def copy_file_range(self, node: int, head: p.Head, body: Body) -> Payload:

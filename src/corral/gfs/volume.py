@@ -19,7 +19,7 @@ from errno import EAGAIN, EIO, ENODATA, EROFS, ESTALE
 from typing import Any, Final, final
 
 from corral.api.dlm import Lockspace
-from corral.api.gfs import Notifier
+from corral.api.gfs import Caller, Notifier
 from corral.base.time import MILLISECOND, SECOND, Instant
 from corral.base.world import World
 from corral.gfs.cache.damage import Damaged
@@ -86,7 +86,8 @@ class VolumeOptions:
     `dirsync`: a change of names or attributes is committed before its reply. Its glocks stay held meanwhile, so that
     the reply is not outdated. `sync`: every change is durable before its reply. `idle_commit`: a pause or finished
     work begins a commit (space/commits.py). `pages_lost(file, reason)` reports changes of a mapping that could not be
-    stored. With `journal_skipped(reason)`, a damaged journal is left out. That is only for a mount on an overlay."""
+    stored. With `journal_skipped(reason)`, a damaged journal is left out. That is only for a mount on an overlay.
+    `needs_dirsync(thread)` returns whether the changes of one thread are treated as with `dirsync`."""
 
     def __init__(
         self,
@@ -105,6 +106,7 @@ class VolumeOptions:
         idle_commit: bool = True,
         pages_lost: Callable[[str, str], None] | None = None,
         journal_skipped: Callable[[str], None] | None = None,
+        needs_dirsync: Callable[[int], bool] | None = None,
     ) -> None:
         self.commit_ns = commit_ns
         self.min_hold_ns = min_hold_ns
@@ -120,6 +122,11 @@ class VolumeOptions:
         self.idle_commit = idle_commit
         self.pages_lost = pages_lost
         self.journal_skipped = journal_skipped
+        self.needs_dirsync = needs_dirsync
+
+    def commits_for(self, caller: Caller) -> bool:
+        """Returns whether a change of names or attributes is committed before its reply to this caller (FUSE-46)."""
+        return self.dirsync or (self.needs_dirsync is not None and self.needs_dirsync(caller.pid))
 
 
 @final

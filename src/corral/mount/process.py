@@ -25,7 +25,7 @@ from corral.fuse.coherence.notify import KernelNotifier
 from corral.fuse.coherence.probe import Barriers, probe
 from corral.fuse.direct.loop import DirectLoop
 from corral.fuse.direct.pump import RealPump, ThreadSetup, compiled_threads, fastest_calls
-from corral.fuse.kernelusers import dead_loops, kernel_users
+from corral.fuse.kernelusers import confirms_changes, dead_loops, kernel_users
 from corral.fuse.mount import Mount, mount
 from corral.fuse.mounting import Options, abort_and_detach
 from corral.fuse.restart import takeover
@@ -193,6 +193,7 @@ def _volume_options(options: MountOptions, withdrawn: "asyncio.Future[str]") -> 
         keep_names=options.keep_names,
         relatime=options.relatime,
         dirsync=options.dirsync,
+        needs_dirsync=confirms_changes,
         sync=options.sync,
         idle_commit=options.idle_commit,
         discard=options.discard,

@@ -29,12 +29,13 @@ from corral.base.time import FOREVER, MILLISECOND, SECOND, Instant
 from corral.gfs.cache.damage import Damaged, stand_in_attributes
 from corral.gfs.cache.inode import S_IFREG, S_ISGID, Inode
 from corral.gfs.disk.directory import Directory
-from corral.gfs.disk.format import CAPABLE, LINKABLE
+from corral.gfs.disk.format import CAPABLE
 from corral.gfs.locking.changes import OPEN
 from corral.gfs.locking.glock import EX, IO, RUNNING, SH, WRITING
 from corral.gfs.ops.accesstimes import note_access
 from corral.gfs.ops.content import SIZE_MAX, Content, clear_suidgid, is_awaited
 from corral.gfs.ops.executables import EXECUTABLE, Executables
+from corral.gfs.ops.handles import COPIES_UP
 from corral.gfs.ops.holes import clear
 from corral.gfs.ops.names import Names
 from corral.gfs.ops.protection import check_owner, refuse_change, refuse_protected
@@ -48,6 +49,7 @@ CREATE_TRIES: Final = 100  # other nodes may create the same name just before ea
 GIVE_UP_MAX: Final = SECOND  # An open during a freeze waits at most this long for the kernel to drop its pages.
 GIVE_UP_PAUSE: Final = 2 * MILLISECOND
 SPARSE: Final = b"trusted.corral.sparse"  # ZERO_RANGE allocates no block within a file with this attribute.
+O_UNNAMED: Final = 0o20000000  # O_TMPFILE consists of this bit and O_DIRECTORY.
 ID_MAX: Final = (1 << 32) - 1  # the greatest id of a user or group
 TIME_MIN: Final = -(1 << 63)  # the earliest time that a dinode can hold, in ns since 1970: September 1677
 TIME_MAX: Final = (1 << 63) - 1  # April 2262
@@ -137,7 +139,8 @@ class FileOperations:
             inode = await self.names.make_unnamed(parent, S_IFREG | mode & 0o7777, caller)
         entry = self.names.entry(inode)
         entry.entry_valid_ns = FOREVER  # The overlayfs of Linux 6.1 keeps this entry, and no lookup can renew it.
-        return entry, self._add_handle(inode, flags)
+        # A program gets such a file only by O_TMPFILE. overlayfs makes its copies inside the kernel, without that flag.
+        return entry, self._add_handle(inode, flags if flags & O_UNNAMED else flags | COPIES_UP)
 
     async def _expect_retry(self, parent: int, name: bytes, thread: int) -> bool:
         """Prepares for the kernel to look the name up again and open the file, as it does without O_EXCL. Returns False
@@ -266,14 +269,24 @@ class FileOperations:
             if volume.has_quotas:
                 await self.names.allocation.quotas.change_owner(inode, changes.uid, changes.gid, caller)
             _apply(inode, changes, volume.world.wall_ns())
+            self._drop_privileges(inode, changes)
             if changes.mode is not None and not keeps_setgid and not inode.is_directory:
                 inode.mode &= ~S_ISGID
             volume.touch(inode)
-            if volume.options.dirsync:
+            if volume.options.commits_for(caller):
                 await volume.journal.commit()
             return inode.attributes(kernel.ino_of(inode.number)), kernel.attributes_valid(inode)
         finally:
             volume.drop(inode, EX)
+
+    def _drop_privileges(self, inode: Inode, changes: Changes) -> None:
+        is_chown = changes.uid is not None or changes.gid is not None
+        if is_chown and self.handles.is_copied_up(inode):
+            return
+        if changes.kill_suidgid:
+            clear_suidgid(inode)
+        if is_chown and not inode.is_directory:
+            inode.flags &= ~CAPABLE
 
     # --- durability --------------------------------------------------------------------------------------------------
 
@@ -362,13 +375,6 @@ def _apply(inode: Inode, changes: Changes, now: int) -> None:
         inode.uid = changes.uid
     if changes.gid is not None:
         inode.gid = changes.gid
-    # overlayfs sets the owner of a copy last, while that has no name yet. The kernel sends this like any chown.
-    is_chown = changes.uid is not None or changes.gid is not None
-    if not (is_chown and inode.flags & LINKABLE):
-        if changes.kill_suidgid:
-            clear_suidgid(inode)
-        if is_chown and not inode.is_directory:
-            inode.flags &= ~CAPABLE
     if changes.atime_now:
         inode.atime_ns = now
     elif changes.atime_ns is not None:

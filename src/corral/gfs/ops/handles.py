@@ -6,9 +6,11 @@ from typing import Final, final
 from corral.api.gfs import O_ACCMODE, O_DIRECT, O_DSYNC, O_EXEC, O_RDONLY, O_RDWR, Opened, is_direct, is_mappable
 from corral.gfs.cache.inode import Inode
 from corral.gfs.cache.inodetable import InodeTable
+from corral.gfs.disk.format import LINKABLE
 from corral.gfs.ops.preparation import Preparation
 
 DROPS_ZEROS: Final = 1 << 30  # No flag of open(2) has this bit. A planned restart keeps it with the flags of a handle.
+COPIES_UP: Final = 1 << 29  # The same holds for this bit, which marks the file into which overlayfs copies another one.
 
 
 @final
@@ -69,6 +71,12 @@ class Handles:
             if writable and inode.grant is not None:
                 inode.grant.stop_writes()
         return Opened(self._number(handle), direct=direct, keep=not direct)
+
+    def is_copied_up(self, inode: Inode) -> bool:
+        """Returns whether overlayfs is making this file as a copy. It sets the owner and the size after the setuid bits
+        and the capabilities, and the kernel sends these changes like those of a program (FUSE-47)."""
+        handles = reversed(self.by_number.values())
+        return bool(inode.flags & LINKABLE) and any(each.flags & COPIES_UP and each.inode is inode for each in handles)
 
     def add_directory(self, inode: Inode, flags: int) -> Opened:
         handle = OpenHandle(inode, flags, False)

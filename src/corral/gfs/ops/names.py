@@ -438,7 +438,7 @@ class Names:
             finally:
                 self.creation.done(new)
             volume.inodes.name(made, (parent, name))
-            if volume.options.dirsync:
+            if volume.options.commits_for(caller):
                 await volume.hold(made, SH)
                 try:
                     await volume.journal.commit()
@@ -513,9 +513,9 @@ class Names:
 
     async def link(self, ino: int, parent: int, name: bytes, caller: Caller) -> Entry:
         with await self.volume.changes.enter():
-            return await self._add_name(ino, parent, name)
+            return await self._add_name(ino, parent, name, caller)
 
-    async def _add_name(self, ino: int, parent: int, name: bytes) -> Entry:
+    async def _add_name(self, ino: int, parent: int, name: bytes, caller: Caller) -> Entry:
         check_name(name)
         volume = self.volume
         await volume.throttle()
@@ -531,7 +531,7 @@ class Names:
             await volume.hold(inode, EX)
             try:
                 await self._link(inode, target, directory, name, hashed)
-                if volume.options.dirsync:
+                if volume.options.commits_for(caller):
                     await volume.journal.commit()
                 entry = self.entry(inode)
                 if not self._local:
@@ -603,6 +603,8 @@ class Names:
                 child = await self.hold_entry(name, found, [inode])
                 try:
                     await self._remove_name(inode, name, hashed, child, directory_wanted)
+                    if volume.options.commits_for(caller):
+                        await volume.journal.commit()
                 finally:
                     volume.drop(child, EX)
             except Damaged:
@@ -611,6 +613,8 @@ class Names:
                 child = None
             if child is None:
                 await self._remove_damaged(inode, name, found, directory_wanted)
+                if volume.options.commits_for(caller):
+                    await volume.journal.commit()
         finally:
             volume.drop(inode, EX)
         if child is not None and not child.nlink:
@@ -632,8 +636,6 @@ class Names:
             self.count_removed_name(child, space)
         finally:
             space.done()
-        if self.volume.options.dirsync:
-            await self.volume.journal.commit()
 
     async def _remove_damaged(self, parent: Inode, name: bytes, found: Found, directory_wanted: bool) -> None:
         """Removes only the entry of a damaged file. Its blocks stay in use until a repair (GFS-111)."""
@@ -648,8 +650,6 @@ class Names:
             self.directory_changed(parent, directory)
         finally:
             space.done()
-        if self.volume.options.dirsync:
-            await self.volume.journal.commit()
 
     async def check_kind(self, child: Inode, directory_wanted: bool) -> None:
         """Raises the error for a file that `rmdir` or `unlink` cannot remove. A directory is damaged if it counts

@@ -33,9 +33,9 @@ from corral.gfs.space.quota.admission import quota_in
 @final
 class Move:
     """One rename: `name` in the directory `source` becomes `new_name` in `target`. If there is a `whiteout`, that file
-    gets the old name. `by_root` allows it to replace a damaged file."""
+    gets the old name. `by_root` allows it to replace a damaged file. If `commits` is set, it is durable on return."""
 
-    __slots__ = ("by_root", "flags", "name", "new_name", "source", "target", "whiteout")
+    __slots__ = ("by_root", "commits", "flags", "name", "new_name", "source", "target", "whiteout")
 
     def __init__(self, source: Inode, name: bytes, target: Inode, new_name: bytes, flags: int) -> None:
         self.source = source
@@ -44,6 +44,7 @@ class Move:
         self.new_name = new_name
         self.flags = flags
         self.by_root = False
+        self.commits = False
         self.whiteout: NewFile | None = None
 
 
@@ -76,7 +77,7 @@ class Renames:
         source = volume.inodes.known(parent)
         target = source if new_parent == parent else volume.inodes.known(new_parent)
         move = Move(source, name, target, new_name, flags)
-        move.by_root = not caller.uid
+        move.by_root, move.commits = not caller.uid, volume.options.commits_for(caller)
         if flags & RENAME_WHITEOUT:
             move.whiteout = NewFile(await self.names.creation.new_formal(), S_IFCHR, caller, 0, b"")
         if source is target:
@@ -158,7 +159,7 @@ class Renames:
                 await self._exchange(move, child, children[replaced.number])
             else:
                 victim = await self._replace_file(move, child, replaced, children.get(replaced.number))
-            if self.volume.options.dirsync:
+            if move.commits:
                 await self.volume.journal.commit()
             doubted = self._move_kept_names(move, moved, replaced)
         finally:

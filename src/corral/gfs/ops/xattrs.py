@@ -148,7 +148,7 @@ class Xattrs:
                 if kill_sgid and caller.gid != inode.gid:
                     inode.mode &= ~S_ISGID
                 inode.ctime_ns = volume.world.wall_ns()
-                if volume.options.dirsync:
+                if volume.options.commits_for(caller):
                     await volume.journal.commit()
             finally:
                 volume.drop(inode, EX)
