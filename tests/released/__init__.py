@@ -1,24 +1,26 @@
 """Programs written for a release work in every later version, and files that it wrote open.
 
-Each release has a folder with the name of its commit. 3bc3758 is version 0.1.0, a85930e is 0.2.0, 2298fd2 is 0.3.0, and
-161ab48 is 0.4.0.
+Each release has a folder with the name of its commit. 3bc3758 is version 0.1.0, a85930e is 0.2.0, 2298fd2 is 0.3.0,
+161ab48 is 0.4.0, and eb04dbc is 0.5.0.
 
 surface.json     importable names, commands with their options, mount options, and what the configurations mean
 *.toml           configurations with every key that the release accepts; short.toml has only those that it needs
 answers.json     the fields that each command prints with --json
 mounted.json     the same for the commands that need a mount, from 0.2.0 on
 snapshots.json   the same for the commands of snapshots and replicas, from 0.4.0 on
+notes.json       the same for series, interrupted restores and a second site, from 0.5.0 on
 guests.json      the same for the commands that ask the service of guests, from 0.4.0 on
 moves.json       the records and the files of moves that the service of 0.4.0 had under way
 metrics.json     the metrics with their types and labels
 programs/        programs written for the features that the release has added
 cluster.tar.xz   a cluster that lost power: configuration, certificates, state, filesystem with its journals;
-                 from 0.4.0 on also a permanent status, snapshots, their points, and the streams of their transfers
+                 from 0.4.0 on also a permanent status, snapshots, their points, and the streams of their transfers;
+                 from 0.5.0 on also parked extents, series, notes and marks of restores, and the ids of two sites
 files.tar.xz     files of recipes, the record of a guest, and the undo file of a repair, from 0.3.0 on
 
 version.py       lists the releases, and runs commands and programs of one version
-record.py        makes the lists and the archives of a new release, by surface.py, answers.py, stored.py, snapshots.py
-                 and files.py
+record.py        makes the lists and the archives of a new release, by surface.py, answers.py, stored.py, snapshots.py,
+                 notes.py, parked.py and files.py
 compare.py       finds what a later version has removed or given another meaning
 mixed.py         a cluster with nodes of two versions; load.py is the program that keeps it busy
 services.py      two hosts with libvirt, whose services of guests and commands have two versions

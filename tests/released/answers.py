@@ -232,6 +232,7 @@ def of_a_mount(corral: Version, home: Path) -> dict[str, Any]:
         with questions.following("gfs diff", mount / "images/golden", mount / "images/guest") as note:
             note(lambda changed: changed["has_data"])
         ask("gfs ack", mount)
+        ask("gfs enable-parking", mount, "--yes")
         with (mount / "cloned").open("r+b"):
             until(lambda: "pid" in str(ask("gfs openers", mount / "cloned", accept=(0, 1))), "the open file")
         ask("gfs grow", mount, "--dry-run")

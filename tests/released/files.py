@@ -1,7 +1,8 @@
 """Makes and reads the files.tar.xz of a release: the files that it keeps beside the filesystem's own structures.
 
 These are the files of recipes, the record of a protected guest, and the undo file of a repair with its image. From
-0.4.0 on, the record has a schedule, and the intents of a restore and of a move.
+0.4.0 on, the record has a schedule, and the intents of a restore and of a move. From 0.5.0 on, it has the checks of
+a replica, and the autostart.
 """
 
 import hashlib
@@ -44,17 +45,20 @@ CHECK: Final = """
     assert {job.attempts: job.data for job in taken} == {2: VALUE, 1: "waits"}
 """
 GUEST: Final = """
-import sys
-from corral.guests import store
-from corral.guests.records import *
+import msgspec, sys
+from corral.guests.adapters import store
+from corral.guests.pure.records import *
+from corral.snapshots.replicas.results import Replica
 disks, backing = {"vda": "/srv/vms/web.qcow2"}, {"/srv/vms/base.raw": 10**18}
 definition = Definition(sys.argv[1], "web", "<domain/>", 1 << 30, disks, ("vms",), backing, "a local disk", True)
+definition = msgspec.structs.replace(definition, on_datastores=("/srv/vms/web.qcow2",))
 runner, restart = Runner(2, "boot", 3, 4.5, 50.0, False, True, True, True), Restart(10**9, 1, 2, "its host has failed")
 file = MovedFile("vms/web.qcow2", "new/web.qcow2", disks["vda"], "/srv/new/web.qcow2", 77, 4096, True, "vda", "b", "u")
 guest = Guest(
     definition, 2, 7, Wanted.ON, (runner,), 3, (1,), End.LOST, "no answer", (restart,), 9, "pair", (1, 2), 1, 3, 5.5,
-    Schedule(3600, {"daily": 7}, ("backup:/srv",), 1 << 20), Restoring("id", ("vms",), True, True),
-    Moving("id", Stage.SWITCHING, (file,), True), ((4, "first"),), (Replica("backup:/srv", 4, "full", 60),), 6, 8,
+    Schedule(3600, {"daily": 7}, ("backup:/srv",), 1 << 20), Restoring("id", ("vms",), True, True, "db"),
+    Moving("id", Stage.SWITCHING, (file,), True), ((4, "first"),),
+    (Replica("backup:/srv", 4, "full", 60, 3, "damaged"),), 6, 8, True,
 )
 sys.stdout.buffer.write(store.encode(guest))
 """

@@ -9,7 +9,7 @@ import tempfile
 from pathlib import Path
 from typing import Any, Final
 
-from tests.released import answers, files, snapshots, stored
+from tests.released import answers, files, notes, snapshots, stored
 from tests.released.surface import written
 from tests.released.version import ROOT, Release
 
@@ -49,6 +49,7 @@ def record(release: Release, directory: Path) -> None:
         version.corral("up", "--dir", home)
         write("metrics.json", answers.metrics(version, home))
         write("snapshots.json", steady(snapshots.use(version, version, home, directory)))
+        write("notes.json", steady(notes.use(version, home, directory)))
         write("guests.json", answers.of_guests(version, home))
         write("mounted.json", steady(answers.of_a_mount(version, home)))
         files.make(release, version, home / "node1" / "corrald.sock", directory / "files")

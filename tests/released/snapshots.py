@@ -18,20 +18,13 @@ from tests.released.version import SECONDS, Version
 FIRST: Final = b"".join(number.to_bytes(4, "big") * 1024 for number in range(512))
 CHANGED_AT: Final = 1 << 20
 CONTENTS: Final = {"first": FIRST, "second": FIRST[:CHANGED_AT] + b"changed" + FIRST[CHANGED_AT + 7 :]}
-INTERRUPT: Final = """
-import sys
-from corral.guests.snapshots import directories, restoring
-subject = directories.subject_of(sys.argv[1] + "/vm", {"home": sys.argv[1]})
-manifest = subject.find("first")
-restoring.stage(subject, manifest, {it.path: it.path for it in manifest.items}, restoring.new_id(), check=lambda: None)
-"""
-# This version has made the clones of a restore.
+# This has made the clones of a restore.
 STAGE: Final = """
 import sys
 from corral.snapshots import directories, restore_notes, restoring
 subject = directories.subject_of(sys.argv[1] + "/vm", {"home": sys.argv[1]})
 subject.lock()
-restore_notes.begin(subject, manifest := subject.find("second"), restore_id := restoring.new_id())
+restore_notes.begin(subject, manifest := subject.find(sys.argv[2]), restore_id := restoring.new_id())
 restoring.stage(subject, manifest, {"disk.raw": "disk.raw"}, restore_id, check=lambda: None)
 """
 # This version begins a restore whose file has left its place.
@@ -49,9 +42,9 @@ restoring.leave(subject)
 RECEIVE: Final = (sys.executable, "-m", "corral.cli.main", "snapshot", "receive")
 
 
-def _path_with_ssh(directory: Path, receiver: Version, target: Path, stream: Path) -> str:
+def path_with_ssh(directory: Path, receiver: Version, target: Path, stream: Path) -> str:
     """Returns a PATH whose `ssh` starts the receiver on this machine, and copies the sender's bytes to `stream`."""
-    command = shlex.join(map(str, ("env", f"PYTHONPATH={receiver.sources}", *RECEIVE, target)))
+    command = shlex.join(map(str, ("env", f"PYTHONPATH={receiver.sources or ''}", *RECEIVE, target)))
     (ssh := directory / "ssh").write_text(f"#!/bin/sh\ntee {shlex.quote(str(stream))} | {command}\n")
     ssh.chmod(0o755)
     return f"{directory}:{os.environ['PATH']}"
@@ -65,12 +58,12 @@ def make(home: Path, version: Version) -> None:
     (vm / "disk.raw").write_bytes(FIRST)
     for name in CONTENTS:
         version.corral("snapshot", "create", vm, name, CORRAL_SOCKET=socket)
-        path = _path_with_ssh(home, version, target, streams / name)
+        path = path_with_ssh(home, version, target, streams / name)
         version.corral("snapshot", "send", vm, "localhost:replicas", CORRAL_SOCKET=socket, PATH=path)
         with (vm / "disk.raw").open("r+b", 0) as disk:
             os.pwrite(disk.fileno(), b"changed", CHANGED_AT)
             os.fsync(disk.fileno())
-    version.python("-c", INTERRUPT, mount)
+    version.python("-c", STAGE, mount, "first")
 
 
 def _contents(questions: Questions, target: Path) -> dict[str, bytes]:
@@ -108,7 +101,7 @@ def use(corral: Version, release: Version, home: Path, directory: Path) -> dict[
         assert (vm / "disk.raw").read_bytes() == FIRST
         ask("snapshot create", vm, "third")
         ask("snapshot send", vm, target)
-        path = _path_with_ssh(directory, release, replayed, directory / "stream")
+        path = path_with_ssh(directory, release, replayed, directory / "stream")
         corral.corral("snapshot", "send", vm, "localhost:replicas", CORRAL_SOCKET=socket, PATH=path)
         assert _contents(questions, target)["third"] == _contents(questions, replayed)["third"] == FIRST
         ask("snapshot delete", vm, "first", "--yes")
@@ -121,7 +114,7 @@ def hand_back(corral: Version, release: Version, home: Path) -> None:
     socket = home / "node1/corrald.sock"
     with mounted(corral, home) as mount:
         vm, disk = mount / "vm", mount / "vm/disk.raw"
-        corral.python("-c", STAGE, mount)
+        corral.python("-c", STAGE, mount, "second")
         assert "of second is completed" in release.corral("snapshot", "restore", vm, "second", CORRAL_SOCKET=socket)
         assert corral.json("snapshot", "list", vm, CORRAL_SOCKET=socket)["last_restore"]["state"] == "done"
         corral.python("-c", LEAVE, mount)

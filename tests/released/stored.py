@@ -19,9 +19,10 @@ from corral.real.process import machine_id
 
 import corral
 from corral.localcluster.layout import free_port
-from tests.released import snapshots
+from tests.released import notes, parked, snapshots
 from tests.released.version import Release, Version
 from tests.support.archives import extract
+from tests.support.real.stories import give_up
 
 ARCHIVE: Final = "cluster.tar.xz"
 KEPT: Final = re.compile(r"cluster\.toml|disk\.img|token|(pki|replicas|streams).*|node\d(/state(/\w+\.store)?)?")
@@ -166,15 +167,15 @@ def make(directory: Path, version: Version) -> None:
     fill(mounts)
     fill_images(mounts, version)
     snapshots.make(directory, version)
+    notes.make(directory, version)
+    parked.prepare(mounts, version)
     removed = os.open(mounts[0] / "removed", os.O_WRONLY | os.O_CREAT)
     os.write(removed, b"open when the power went")
     os.fsync(removed)
     (mounts[0] / "removed").unlink()
     (mounts[1] / "unsynced").write_text("may be there")
-    kills = [version.start("-m", "corral.cli.main", "node", "kill", node, *of) for node in (1, 2, 3)]
-    for kill in kills:
-        _, complaints = kill.communicate()
-        assert kill.returncode == 0, complaints
+    parked.park(mounts)
+    give_up(directory)
     with contextlib.suppress(OSError):  # its mount is dead
         os.close(removed)
     version.corral("down", *of)

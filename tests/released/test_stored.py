@@ -15,8 +15,8 @@ import pytest
 
 import corral
 from corral.gfs.disk import format as fmt
-from tests.released import answers, compare, files, snapshots, stored
-from tests.released.version import BEFORE_0_2, BEFORE_0_4, FIRST, NEWEST, PRESENT, RELEASES, Release
+from tests.released import answers, compare, files, notes, parked, snapshots, stored
+from tests.released.version import BEFORE_0_2, BEFORE_0_4, BEFORE_0_5, FIRST, NEWEST, PRESENT, RELEASES, Release
 from tests.support.forms import sized
 from tests.support.gfs.wrecks import opened
 
@@ -63,6 +63,12 @@ def test_the_stored_filesystem_has_its_identity_and_journals_to_replay(release: 
     assert any("is not clean" in each["message"] for each in report["findings"] if each["code"] == "journal")
     if release not in BEFORE_0_4:
         assert report["cluster"] == tomllib.loads((tmp_path / "cluster.toml").read_text())["cluster"]["uuid"]
+
+
+@pytest.mark.parametrize("release", [each for each in RELEASES if each not in BEFORE_0_5], ids=str)
+def test_the_stored_filesystem_has_parked_extents(release: Release, tmp_path: Path) -> None:
+    stored.unpack(release, tmp_path)
+    assert parked.parking_files((tmp_path / "disk.img").read_bytes())
 
 
 @pytest.mark.slow
@@ -112,6 +118,8 @@ def test_every_file_that_was_synced_is_there(started: Started) -> None:
         stored.check(opened)
         if started.release not in BEFORE_0_2:
             stored.check_images(opened)
+        if started.release not in BEFORE_0_5:
+            parked.check(opened)
     assert PRESENT.json("gfs", "fsck", image, accept=(0, 1))["findings"] == []
 
 
@@ -155,7 +163,17 @@ def test_the_commands_of_a_mount_have_the_released_fields(newest: Started) -> No
 def test_snapshots_and_replicas_go_on(release: Release, newest: Started, tmp_path: Path) -> None:
     with nullcontext(newest) if release == NEWEST else starting(release, tmp_path) as cluster:
         require_fields("snapshots.json", snapshots.use(PRESENT, release.version(), cluster.home, tmp_path))
-        snapshots.hand_back(PRESENT, release.version(), cluster.home)
+        if release in BEFORE_0_5:  # Later releases understand all notes of a restore.
+            snapshots.hand_back(PRESENT, release.version(), cluster.home)
+
+
+@pytest.mark.slow
+@pytest.mark.root
+@pytest.mark.fuse
+@pytest.mark.parametrize("release", [each for each in RELEASES if each not in BEFORE_0_5], ids=str)
+def test_series_interrupted_restores_and_sites_go_on(release: Release, newest: Started, tmp_path: Path) -> None:
+    with nullcontext(newest) if release == NEWEST else starting(release, tmp_path) as cluster:
+        require_fields("notes.json", notes.use(PRESENT, cluster.home, tmp_path))
 
 
 def releases_with(file: str) -> list[Release]:
