@@ -70,7 +70,9 @@ REQUEST_MAX: Final = 1 << 20
 REQUEST_LOW: Final = 4 * MICROSECOND  # from the application to the server, or back
 REQUEST_HIGH: Final = 400 * MICROSECOND
 STALL: Final = 100 * MILLISECOND  # the longest time until a caller runs again on a busy machine
+RECEIVING: Final = STALL // 4  # `requests_received` waits at most this long for copies of pages.
 HELD_POLL: Final = 5 * MILLISECOND
+SERVED_IN_CALL: Final = ("write", "fsync", "setattr")
 
 
 def fail(number: int) -> OSError:
@@ -178,14 +180,37 @@ class KernelInode:
         self.resized = False  # a SETATTR or LINK was answered, and the server does not know whether its caller has run
         self.asked_locked = 0  # requests at the server whose callers hold the file's lock
         self.confirming: list[asyncio.Future[None]] = []  # calls of `setattr_applied`
+        self.asked_unserved = 0  # those of them that are no write, sync or SETATTR
+        self.calls_ending: list[asyncio.Future[None]] = []  # results of `lock_passed`
+        self.leases: dict[int, bool] = {}  # handle with a lease that is not being broken -> it is a write lease
         self.handles: dict[int, bool] = {}  # open handle -> may write
 
     def confirm(self) -> None:
         """The lock has passed from a SETATTR to another holder."""
         confirming, self.confirming = self.confirming, []
-        for future in confirming:
-            if not future.done():
-                future.set_result(None)
+        _complete(confirming)
+
+    def holder_asks(self, request: str) -> None:
+        """A request of a holder of the lock has reached the server."""
+        self.asked_locked += 1
+        self.confirm()
+        if request not in SERVED_IN_CALL:
+            self.asked_unserved += 1
+            self.end_call()
+
+    def holder_answered(self, request: str) -> None:
+        self.asked_locked -= 1
+        self.asked_unserved -= request not in SERVED_IN_CALL
+
+    def end_call(self) -> None:
+        ending, self.calls_ending = self.calls_ending, []
+        _complete(ending)
+
+
+def _complete(futures: list["asyncio.Future[None]"]) -> None:
+    for future in futures:
+        if not future.done():
+            future.set_result(None)
 
 
 class SimKernel:
@@ -206,7 +231,9 @@ class SimKernel:
         read_ahead: int = 4,
         busy: float = 0.0,
         waits_for_writes: bool = True,
+        request_max: int = REQUEST_MAX,
     ) -> None:
+        self.request_max = request_max  # A longer write is divided.
         self.waits_for_writes = waits_for_writes
         self.process = process
         self.requests: dict[str, int] = {}
@@ -287,7 +314,7 @@ class SimKernel:
             raise fail(errno.ENOTCONN)
         self.requests[name] = self.requests.get(name, 0) + 1
         answer: asyncio.Future[T] = asyncio.get_running_loop().create_future()
-        request = KernelRequest(self, start(self._filesystem), answer, written, locked)
+        request = KernelRequest(self, start(self._filesystem), answer, written, locked, name)
         self.process.resources[request] = None
         self.process.loop.deliver(self._scheduler.now + self._trip(), request.begin)
         return await answer
@@ -564,8 +591,41 @@ class SimKernel:
                 self.outdate(inode)
 
     async def requests_received(self, ino: int = 0) -> None:
-        if ino in self.inodes:
-            await self.in_kernel(self.copies_written(self.inodes[ino]))
+        end = self.now() + RECEIVING
+        while ino in self.inodes and self.inodes[ino].written_back and self.now() < end:
+            await self._notify()
+
+    async def pages_written(self, ino: int) -> bool:
+        return await self.in_kernel(self._read_nothing(ino))
+
+    async def _read_nothing(self, ino: int) -> bool:
+        """A direct read, which takes the file's lock only if it finds a copy of a page."""
+        await self._notify()
+        inode = self.inodes.get(ino)
+        if inode is not None and inode.written_back:
+            async with inode.writing.held(exclusive=True):
+                await self.copies_written(inode)
+        return inode is not None
+
+    def lock_passed(self, ino: int) -> "asyncio.Future[None]":
+        passed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        inode = self.inodes.get(ino)
+        if inode is None or self.withdrawn or inode.asked_unserved:
+            passed.set_result(None)
+        else:
+            inode.calls_ending.append(passed)
+            self._scheduler.kernel.create_task(self.pass_lock(inode), name="kernel")
+        return passed
+
+    def break_leases(self, ino: int, *, for_writer: bool) -> "asyncio.Future[None] | None":
+        async def open_file(inode: KernelInode) -> None:
+            await self._notify()
+            inode.leases = {handle: False for handle in inode.leases if not for_writer}
+
+        inode = self.inodes.get(ino)
+        if inode is None or not inode.leases:
+            return None
+        return self.process.spawn(self.in_kernel(open_file(inode)), "break leases")
 
     async def setattr_applied(self, ino: int) -> None:
         """Waits for the replies to SETATTR as fuse/coherence/applied.py does: a system call waits for the file's lock.
@@ -578,12 +638,13 @@ class SimKernel:
         if not inode.asked_locked:
             passed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
             inode.confirming.append(passed)
-            self._scheduler.kernel.create_task(self._pass_lock(inode), name="kernel")
+            self._scheduler.kernel.create_task(self.pass_lock(inode), name="kernel")
             await passed
 
-    async def _pass_lock(self, inode: KernelInode) -> None:
+    async def pass_lock(self, inode: KernelInode) -> None:
         async with inode.writing.held(exclusive=True):
             inode.confirm()
+            inode.end_call()
 
     async def runnable(self, threads: Sequence[int]) -> dict[int, int]:
         await self._notify()
@@ -714,7 +775,9 @@ class KernelRequest:
         answer: "asyncio.Future[Any]",
         written: Callable[[Any], None] | None,
         locked: Sequence[KernelInode],
+        name: str,
     ) -> None:
+        self._name = name
         self._kernel = kernel
         self._handler = handler
         self._answer = answer
@@ -727,8 +790,7 @@ class KernelRequest:
         """Runs outside any task, so a handler that ends at once is answered at once."""
         self._begun = True
         for inode in self._locked:
-            inode.asked_locked += 1
-            inode.confirm()
+            inode.holder_asks(self._name)
         try:
             first = self._handler.send(None)
         except StopIteration as end:
@@ -754,7 +816,7 @@ class KernelRequest:
     def _finish(self, result: Any, error: OSError | None) -> None:
         self._result = result
         for inode in self._locked:
-            inode.asked_locked -= 1
+            inode.holder_answered(self._name)
         self._kernel.reply(self, lambda: self._complete(result, error))
 
     def _complete(self, result: Any, error: OSError | None) -> None:

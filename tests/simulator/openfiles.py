@@ -68,6 +68,8 @@ class OpenFiles:
     def opened(self, inode: KernelInode, handle: int, flags: int, direct: bool) -> OpenFile:
         file = OpenFile(inode, handle, flags, direct)
         inode.handles[handle] = file.writable
+        if file.writable:
+            inode.leases.clear()
         return file
 
     async def _drop_clean_pages(self, inode: KernelInode) -> None:
@@ -125,7 +127,7 @@ class OpenFiles:
                 offset = inode.size  # perhaps not the real end; the filesystem finds the right offset itself
             written = 0
             while written < len(data):
-                piece = data[written : written + REQUEST_MAX]
+                piece = data[written : written + self._kernel.request_max]
                 count = await self._write_request(file, piece, offset + written)
                 written += count
                 if count < len(piece):
@@ -293,5 +295,6 @@ class OpenFiles:
             await self._kernel.request("flush", lambda fs: fs.flush(inode.ino, file.handle, self._caller.pid))
         finally:
             inode.handles.pop(file.handle, None)
+            inode.leases.pop(file.handle, None)
             owner = file.handle if file.flocked else None
             await self._kernel.request("release", lambda fs: fs.release(inode.ino, file.handle, owner))

@@ -184,6 +184,15 @@ class Syscalls:
         )
         file.flocked = True
 
+    def take_read_lease(self, file: OpenFile) -> bool:
+        """F_SETLEASE, which sends no request. Returns False if the file is open for writing on this node."""
+        if not any(file.inode.handles.values()):
+            file.inode.leases[file.handle] = False
+        return self.has_lease(file)
+
+    def has_lease(self, file: OpenFile) -> bool:
+        return file.handle in file.inode.leases
+
     async def map_read(self, file: OpenFile, size: int, offset: int) -> bytes:
         """The content that a shared mapping shows."""
         return await self._call(self._files.read_cached(file, size, offset))

@@ -9,6 +9,7 @@ reply that has named it is forgotten (`forget`). `generation` is its formal numb
 file in the same block (ESTALE). Names are bytes. Times are nanoseconds since 1970.
 """
 
+import asyncio
 import os
 from collections.abc import Sequence
 from typing import Final, Protocol, runtime_checkable
@@ -38,6 +39,9 @@ O_EXEC: Final = 0x20  # The kernel adds this when it opens a program to run it, 
 # Flags of pwritev2(2).
 RWF_APPEND: Final = 0x10
 RWF_NOAPPEND: Final = 0x20
+# `Callers.write_flags` adds these for a write of libaio or io_uring.
+QUEUED_APPEND: Final = 1 << 32  # The process has submitted a write with RWF_APPEND for this file.
+QUEUED_UNSEEN: Final = 1 << 33  # No other write of the process was found at this offset.
 
 XATTR_CREATE: Final = 1
 XATTR_REPLACE: Final = 2
@@ -400,6 +404,19 @@ class Notifier(Protocol):
         includes the pages of the file `ino` that the kernel holds back during a sync or a truncation. The wait is
         bounded."""
 
+    async def pages_written(self, ino: int) -> bool:
+        """Waits until the pages of a file that the kernel has begun to write back are written. If there are any, it
+        may wait for the kernel's lock of the file. Returns False if the kernel cannot be asked."""
+
+    def lock_passed(self, ino: int) -> "asyncio.Future[None]":
+        """Returns a future that is done when the call that has the kernel's lock of a file has ended, before a request
+        of a later call is served. Until then the filesystem must serve each write, sync and `setattr` of the file. The
+        caller completes the future itself if it stops waiting."""
+
+    def break_leases(self, ino: int, *, for_writer: bool) -> "asyncio.Future[bool] | None":
+        """Breaks the leases (F_SETLEASE) of a file that an open for reading or for writing would break. The future is
+        done when their holders have been signalled. None means that there is nothing to wait for."""
+
     async def setattr_applied(self, ino: int) -> None:
         """Waits until the kernel has applied every reply to `setattr` for this file that was made before the call. Such
         a reply sets the kernel's size of the file, even if the kernel has learned a newer one since."""
@@ -419,8 +436,9 @@ class Callers(Protocol):
     """A notifier that can examine the thread behind a request that has no reply yet. That costs more than the request,
     so a filesystem asks only in doubt. It may hold its locks meanwhile."""
 
-    async def write_flags(self, thread: int, ino: int) -> int:
-        """Returns the flags of the thread's pwritev2 on this file. Returns 0 for other calls, and if not known."""
+    async def write_flags(self, thread: int, ino: int, offset: int = 0) -> int:
+        """Returns the flags of the thread's pwritev2 on this file. Returns 0 for other calls, and if not known. An
+        asynchronous write is searched by its `offset`, and has QUEUED_APPEND in place of RWF_APPEND."""
 
     async def privileges(self, caller: Caller, owner: int, group: int) -> Privileges:
         """Returns the caller's rights for a file of this owner and group. It has none if they are not known."""

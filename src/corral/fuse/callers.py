@@ -6,10 +6,13 @@ call this on the thread that serves requests (real/proc/runnable.py).
 
 import os
 import time
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Final
 
-from corral.api.gfs import Privileges
+from corral.api.gfs import QUEUED_APPEND, QUEUED_UNSEEN, Privileges
+from corral.fuse import submissions
 from corral.real.proc import procfs
 from corral.real.proc.runnable import time_if_runnable
 
@@ -17,6 +20,12 @@ from corral.real.proc.runnable import time_if_runnable
 PWRITEV2: Final = {
     "x86_64": (328, 379), "i686": (379,), "aarch64": (287, 393), "armv7l": (393,), "ppc64le": (381,), "s390x": (377,),
 }.get(os.uname().machine, (287,))  # fmt: skip
+# These are the numbers of io_submit. The control blocks are read only for the first, whose pointers are like ours.
+IO_SUBMIT: Final = {
+    "x86_64": (209, 248), "i686": (248,), "aarch64": (2, 246), "armv7l": (246,), "ppc64le": (230,), "s390x": (246,),
+}.get(os.uname().machine, (2,))  # fmt: skip
+IO_URING_ENTER: Final = 426
+RING_WORKERS: Final = (b"iou-", b"io_wqe_worker")  # The names of the threads of io_uring begin in these ways.
 PAUSE_S: Final = 0.0002
 PATIENCE_S: Final = 10.0  # for a caller that gets no processor between its request and its sleep
 BUSY_NS: Final = 2_000_000  # A thread that has used so much processor time does not wait for the reply.
@@ -26,17 +35,36 @@ _CAP_FOWNER: Final = 1 << 3
 _CAP_FSETID: Final = 1 << 4
 
 
-def write_flags(thread: int, inode: int) -> int:
-    """Returns the flags of the pwritev2 in which a thread waits for this inode. Returns 0 for any other call, and if
-    /proc does not show it."""
+def write_flags(thread: int, inode: int, offset: int) -> int | Callable[[], int]:
+    """Returns the result of `Callers.write_flags`. If that needs the memory of the process, it returns a function that
+    reads it, because that can wait for this mount (submissions.py)."""
+    in_rings = partial(submissions.evidence, submissions.of_rings(thread), thread, inode, offset)
+    if procfs.name_of(thread).startswith(RING_WORKERS):
+        return in_rings
     try:
         call = _system_call(thread)
-        if len(call) < 7 or int(call[0]) not in PWRITEV2:
-            return 0
-        # The request may belong to asynchronous I/O, whose thread has gone on to write another file.
-        described = Path(f"/proc/{thread}/fdinfo/{int(call[1], 16) & 0xFFFFFFFF}").read_text()
-        return int(call[6], 16) & 0xFFFFFFFF if f"\nino:\t{inode}\n" in described else 0
-    except (OSError, ValueError):
+    except OSError:
+        return partial(_flags_of_hidden_call, thread, in_rings)
+    number = int(call[0]) if len(call) >= 7 else -1
+    if number == IO_URING_ENTER:
+        return in_rings
+    if number == IO_SUBMIT[0]:
+        blocks = submissions.of_io_submit(thread, int(call[2], 16), int(call[3], 16))
+        return partial(submissions.evidence, blocks, thread, inode, offset)
+    if number in IO_SUBMIT:
+        return QUEUED_UNSEEN
+    # The request may belong to asynchronous I/O, whose thread has gone on to write another file.
+    is_ours = number in PWRITEV2 and submissions.is_file(thread, int(call[1], 16) & 0xFFFFFFFF, inode)
+    return int(call[6], 16) & 0xFFFFFFFF if is_ours else 0
+
+
+def _flags_of_hidden_call(thread: int, in_rings: Callable[[], int]) -> int:
+    """Many programs have a ring and write without it, so a ring counts only if it shows an append."""
+    if (found := in_rings()) & QUEUED_APPEND:
+        return found
+    try:
+        return QUEUED_UNSEEN if submissions.has_aio_context(thread) else 0
+    except OSError:
         return 0
 
 

@@ -145,6 +145,7 @@ FOPEN_PARALLEL_DIRECT_WRITES: Final = 1 << 6
 
 # The first minor versions with a flag or notification.
 SINCE_KILLPRIV_V2: Final = 33
+SINCE_NOFLUSH: Final = 35  # Linux 5.16
 SINCE_INIT_EXT: Final = 36
 SINCE_PARALLEL_DIRECT_WRITES: Final = 38
 SINCE_DATED_SETATTR: Final = 44  # Linux 6.16

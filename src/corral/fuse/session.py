@@ -44,6 +44,7 @@ from corral.base.time import MILLISECOND, Nanoseconds
 from corral.fuse import device as dev
 from corral.fuse import protocol as p
 from corral.fuse import replies
+from corral.fuse.coherence.barrier import OWN_HANDLE
 from corral.fuse.coherence.notify import KernelNotifier
 from corral.fuse.direct.loop import SMALL, DirectLoop
 from corral.fuse.direct.table import Threads
@@ -311,8 +312,10 @@ class Session:
             self._undecodable(opcode, unique, node)
             return
         if self._barrier_threads and head[6] in self._barrier_threads and opcode not in _UNANSWERED:
-            error, payload = self.notifier.barrier.reply(opcode, head[6])
-            self.send(unique, opcode, node, error, payload)  # FUSE-18
+            self._serve_own(unique, opcode, node, head[6])
+            return
+        if opcode == p.RELEASE and body[0] == OWN_HANDLE:
+            self.send(unique, opcode, node, 0, b"")
             return
         handler = self._table[opcode]
         if handler is None or not self._minor:
@@ -334,6 +337,21 @@ class Session:
             self._drive(self._read_in_turn(unique, node, head, body), unique, opcode, node, pid, size, length, None)
         else:
             self._drive(handler(node, head, body), unique, opcode, node, pid, size, length, None)
+
+    def _serve_own(self, unique: int, opcode: int, node: int, thread: int) -> None:
+        """Answers a thread of this process without the filesystem (FUSE-18)."""
+        reply = self.notifier.barrier.reply(opcode, node, thread)
+        voided = self.notifier.before_own_reply(opcode, node, thread)
+        if voided is None:
+            self.send(unique, opcode, node, *reply)
+            return
+
+        async def send() -> None:
+            await asyncio.wait([voided])
+            self.send(unique, opcode, node, *((errno.EIO, b"") if voided.exception() else reply))
+
+        self.ledger.requests.add(unique)
+        self._spawn(send())
 
     async def _read_in_turn(self, unique: int, node: int, head: p.Head, body: tuple[Any, ...]) -> Payload:
         await self.read_replies.reserve(unique, body[2])
@@ -494,6 +512,7 @@ class Session:
         self._minor = minor
         self.operations.dated_setattr = self._minor >= p.SINCE_DATED_SETATTR
         self.operations.parallel_writes = self._minor >= p.SINCE_PARALLEL_DIRECT_WRITES
+        self.notifier.skips_flush = self._minor >= p.SINCE_NOFLUSH
         self.notifier.can_prune = self._minor >= p.SINCE_PRUNE
         self.notifier.waits_for_writes = self._minor >= p.SINCE_WAITING_FOR_WRITES
         self.notifier.drops_overwritten = linux_version() >= (7, 2)

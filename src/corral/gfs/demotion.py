@@ -5,16 +5,20 @@
 A file that is open, or that the kernel knows, needs no lock of its own while this node holds the inode's glock, because
 a node frees an inode only under that glock in EX. Before the inode's glock is given up, the iopen glock is taken in SH
 (`Volume.show_use`). It shows the other nodes that the file is in use here, and is kept until that ends (GFS-27).
+
+Invariant GFS-203: before another node gets an open file, the kernel has begun to break the leases that conflict with
+that node's use. The hand-over does not wait for their holders, which may need the file to give a lease up.
 """
 
 from collections.abc import Callable
-from typing import Final, final
+from typing import Any, Final, final
 
 from corral.api.locknames import name_glock
 from corral.gfs.cache.inode import Inode
 from corral.gfs.disk.format import BlockDamaged
 from corral.gfs.filelocks.recordlocks import RecordLocks
 from corral.gfs.journal.sector import sector_change
+from corral.gfs.locking.changes import OPEN
 from corral.gfs.locking.glock import EX, FAMILY, FLOCK, INODE, IOPEN, NONDISK, PLOCK, RGRP, SH, UN, Glock
 from corral.gfs.ops.executables import Executables
 from corral.gfs.volume import Volume
@@ -40,9 +44,12 @@ class Demotion:
     async def demote(self, glock: Glock, target: int) -> None:
         """Writes back and drops what the glock protects, then lowers its mode to `target` or below."""
         volume, locks, cached = self.volume, self.volume.locks, glock.cached
+        breaking = None
         try:
             if glock.kind == INODE and cached is not None:
                 cached.never_shared = False
+                if cached.view.in_call:
+                    await self._finish_call(cached)
                 if cached.grant is not None:
                     await volume.grants.withdraw(cached.number)  # GFS-38
                 if cached.write_opens:
@@ -63,12 +70,16 @@ class Demotion:
                 cached.uses_excluded = 0
                 if target == UN:
                     await volume.kernel.void_last_replies(cached)
+                if cached.opens:
+                    breaking = self._break_leases(cached, target)
             if glock.kind in (PLOCK, FLOCK):
                 self.records.leaving(glock, target)
             elif glock.state == EX:
                 await self._leave_exclusive(glock, target)
             elif glock.logged:
                 await volume.journal.handover(glock)
+            if breaking is not None:
+                await breaking
         except OSError as error:
             # Keep the lock, because the disk lacks the newest state of what it protects. This node withdraws, and
             # another node replays its journal.
@@ -80,6 +91,23 @@ class Demotion:
         if glock.kind == IOPEN and target == UN:
             # Another node wants to free an unlinked inode that was used here. The last node to release it tries again.
             self._reclaim(glock.number, 0)
+
+    async def _finish_call(self, inode: Inode) -> None:
+        """Lets the call end that may have more requests for this file, unless these would wait for a thaw. In a restart
+        a write under a grant waits for the next process, and a barrier behind it would keep this one from ending."""
+        kernel, changes, table = self.volume.kernel, self.volume.changes, self.volume.locks.table
+        may_wait = changes.level == OPEN and not table.local and (table.grants_inodes or inode.paged_writers > 0)
+        if kernel.notifier is not None and may_wait:
+            await kernel.waits.call(kernel.notifier, kernel.ino_of(inode.number), inode, lambda: changes.level != OPEN)
+        inode.view.call_ended()
+
+    def _break_leases(self, inode: Inode, target: int) -> Any:
+        """Follows the invalidation. Otherwise a program could take a lease afterwards, and read the former content.
+        Returns a future or None."""
+        kernel = self.volume.kernel
+        if kernel.notifier is None or not inode.is_regular or self.volume.locks.table.local:
+            return None
+        return kernel.notifier.break_leases(kernel.ino_of(inode.number), for_writer=target == UN)
 
     async def _leave_exclusive(self, glock: Glock, target: int) -> None:
         """Brings all changes under a glock to the device, and passes its blocks on. Raises OSError."""

@@ -1,14 +1,20 @@
 """The barrier of FUSE-6 on the real kernel: its own requests, its substitutes, and the probe of each mount."""
 
 import asyncio
+import ctypes
+import fcntl
 import os
+import signal
+import sys
+from asyncio.subprocess import PIPE
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from corral.api.gfs import ROOT
-from corral.fuse.coherence import barrier, probe
+from corral.fuse.coherence import barrier, opens, probe
+from corral.fuse.coherence.notify import KernelNotifier
 from corral.fuse.coherence.probe import Barriers
 from corral.fuse.mount import Mount
 from corral.fuse.mounttable import mounts
@@ -25,6 +31,7 @@ from tests.support.plants.beside import caught_by
 pytestmark = [pytest.mark.fuse, pytest.mark.root]  # Only root may open a file by its handle.
 
 MINUTE = 60 * 1_000_000_000
+FAN_CLOEXEC, FAN_CLASS_CONTENT, FAN_MARK_ADD, FAN_OPEN_PERM = 1, 4, 1, 0x10000
 
 
 @pytest.fixture
@@ -103,6 +110,111 @@ def test_the_guardian_sees_a_barrier_that_waits_for_a_lock(mountpoint: Path) -> 
         finally:
             filesystem.open_gate("setattr")
             await asyncio.gather(changing, passing)
+
+    serve(mountpoint, story)
+
+
+STORES = """import ctypes, mmap, os, sys
+file = os.open(sys.argv[1], os.O_RDWR)
+pages = mmap.mmap(file, 4096)
+pages[0] = 1
+ctypes.CDLL(None).sync_file_range(file, ctypes.c_int64(0), ctypes.c_int64(0), 2)
+input()
+"""
+
+
+def test_the_kernel_confirms_its_pages_when_they_are_written_and_needs_no_lock_then(mountpoint: Path) -> None:
+    """GFS-200. A chmod has the file's lock during the last question."""
+
+    async def story(mounted: Mount, filesystem: MemoryFilesystem) -> None:
+        notifier, path = mounted.session.notifier, mountpoint / "file"
+        await asyncio.to_thread(path.write_bytes, bytes(4096))
+        node = filesystem.at("file").ino
+        filesystem.gate("write_from_cache")
+        program = await asyncio.create_subprocess_exec(sys.executable, "-c", STORES, path, stdin=PIPE)
+        await filesystem.arrived["write_from_cache"].wait()
+        asked = asyncio.ensure_future(notifier.pages_written(node))
+        early, _ = await asyncio.wait([asked], timeout=0.2)
+        filesystem.open_gate("write_from_cache")
+        is_confirmed = await asked
+        await program.communicate(b"\n")
+        assert (early, is_confirmed) == (set(), True), "GFS-200"
+
+        filesystem.gate("setattr")
+        changing = asyncio.ensure_future(asyncio.to_thread(os.chmod, path, 0o600))
+        await filesystem.arrived["setattr"].wait()
+        try:
+            assert await asyncio.wait_for(notifier.pages_written(node), 10)
+        finally:
+            filesystem.open_gate("setattr")
+            await changing
+
+    serve(mountpoint, story)
+
+
+def test_an_open_of_the_mount_gives_the_kernel_no_old_size(mountpoint: Path) -> None:
+    """FUSE-48. The kernel's size rises after the thread has read it."""
+
+    async def story(mounted: Mount, filesystem: MemoryFilesystem) -> None:
+        notifier, path, sizes = mounted.session.notifier, mountpoint / "file", []
+        await asyncio.to_thread(path.write_bytes, b"old")
+        node, loop = filesystem.at("file").ino, asyncio.get_running_loop()
+
+        def work(file: int) -> None:
+            asyncio.run_coroutine_threadsafe(notifier.raise_size(node, 100), loop).result()
+            opens.break_leases(file, for_writer=True)
+            sizes.append(barrier.cached_size(file))
+
+        assert await notifier._opens.call(notifier._target(node), work, 60, may_open=False)
+        assert sizes == [100], "FUSE-48"
+
+    serve(mountpoint, story)
+
+
+@caught_by("FUSE-48", test_an_open_of_the_mount_gives_the_kernel_no_old_size)
+def test_plant_the_own_reply_stays_valid(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(KernelNotifier, "before_own_reply", lambda *_: None)
+
+
+def test_of_many_files_that_leave_together_only_few_are_opened_and_each_lease_is_broken(mountpoint: Path) -> None:
+    def open_all() -> list[int]:
+        files = [os.open(mountpoint / str(number), os.O_RDONLY | os.O_CREAT) for number in range(40)]
+        for file in files[::13]:
+            fcntl.fcntl(file, fcntl.F_SETSIG, signal.SIGURG)  # This signal is ignored.
+            fcntl.fcntl(file, fcntl.F_SETLEASE, fcntl.F_RDLCK)
+        return files
+
+    async def story(mounted: Mount, filesystem: MemoryFilesystem) -> None:
+        session, files = mounted.session, await asyncio.to_thread(open_all)
+        try:
+            nodes = [filesystem.at(str(number)).ino for number in range(len(files))]
+            await asyncio.gather(*(session.notifier.break_leases(node, for_writer=True) for node in nodes))
+            assert {fcntl.fcntl(file, fcntl.F_GETLEASE) for file in files} == {fcntl.F_UNLCK}, "GFS-203"
+            assert session.statistics().requests.get("OPEN", 0) <= opens.BREAKS_MAX
+        finally:
+            await asyncio.to_thread(lambda: [os.close(file) for file in files])
+
+    serve(mountpoint, story)
+
+
+def test_a_virus_scanner_holds_only_one_open_of_the_mount(mountpoint: Path) -> None:
+    async def story(mounted: Mount, filesystem: MemoryFilesystem) -> None:
+        notifier, path, libc = mounted.session.notifier, mountpoint / "file", ctypes.CDLL(None)
+        await asyncio.to_thread(path.write_bytes, b"content")
+        scanner = libc.fanotify_init(FAN_CLASS_CONTENT | FAN_CLOEXEC, os.O_RDONLY)
+        if scanner < 0:
+            pytest.skip("this kernel has no fanotify")
+        try:
+            mark = scanner, FAN_MARK_ADD, ctypes.c_uint64(FAN_OPEN_PERM), -1, bytes(path)
+            assert await asyncio.to_thread(libc.fanotify_mark, *mark) == 0
+            async with asyncio.timeout(10):
+                for _ in range(2):
+                    assert not await notifier.pages_written(filesystem.at("file").ino)
+            assert len(notifier.barrier.threads) == 1
+        finally:
+            os.close(scanner)
+        while notifier.barrier.threads:  # noqa: ASYNC110 - there is no event
+            await asyncio.sleep(0.001)
 
     serve(mountpoint, story)
 

@@ -6,10 +6,13 @@ import pytest
 
 from corral.gfs.cache.kernel import caches as kernelcaches
 from corral.gfs.cache.kernel.sweep import Sweep
+from corral.gfs.cache.kernel.view import KernelView
+from corral.gfs.cache.kernel.waits import KernelWaits
 from tests.simulator import harness
 from tests.simulator.kernel import SimKernel
 from tests.support.forms import LONG, sized
-from tests.support.mounts import crowds, mappings, mounts, names, views
+from tests.support.mounts import crowds, mappings, mounts, names, unseen, views
+from tests.support.plants.beside import caught_by
 
 
 def calm(kind: type[mounts.MountCluster]) -> harness.Body:
@@ -30,16 +33,35 @@ def test_before_linux_6_16_no_mapped_page_comes_too_late(monkeypatch: pytest.Mon
     assert harness.run(3, mappings.calm_mappings).result["operations"] > 30
 
 
+@caught_by("GFS-200", test_before_linux_6_16_no_mapped_page_comes_too_late)
+def test_plant_the_kernel_is_not_asked_for_copies(patch: pytest.MonkeyPatch) -> None:
+    async def not_asked(*_):
+        return False
+
+    patch.setattr(KernelWaits, "copies", not_asked)
+
+
 @pytest.mark.slow
 @pytest.mark.interpreted
-def test_a_hand_over_that_does_not_wait_for_copies_of_pages_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def too_short(_kernel, _ino):
-        pass
+def test_no_other_node_divides_an_append_of_several_requests(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(mounts, "SimKernel", partial(SimKernel, request_max=unseen.PIECE))
+    assert harness.run(1, unseen.calm_records).result["operations"] > 30
 
-    monkeypatch.setattr(mounts, "SimKernel", partial(SimKernel, waits_for_writes=False))
-    monkeypatch.setattr(SimKernel, "requests_received", too_short)
-    with pytest.raises(harness.Failed, match="GFS-12"):
-        harness.run(3, mappings.calm_mappings)
+
+@caught_by("GFS-201", test_no_other_node_divides_an_append_of_several_requests)
+def test_plant_each_request_is_taken_for_a_whole_call(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(KernelView, "request_served", lambda *_, **__: None)
+
+
+@pytest.mark.slow
+def test_a_file_does_not_change_under_a_lease() -> None:
+    assert harness.run(1, unseen.calm_leases).result["operations"] > 30
+
+
+@caught_by("GFS-203", test_a_file_does_not_change_under_a_lease)
+def test_plant_only_write_leases_are_broken(patch: pytest.MonkeyPatch) -> None:
+    right = SimKernel.break_leases
+    patch.setattr(SimKernel, "break_leases", lambda self, ino, **_: right(self, ino, for_writer=False))
 
 
 @pytest.mark.slow

@@ -127,15 +127,14 @@ class LastingKernel(SimKernel):
         if pending := self.pending.get(unique := p.HEADER.unpack_from(request)[2]):
             self._read.add(unique)
             for inode in pending.locked:
-                inode.asked_locked += 1
-                inode.confirm()
+                inode.holder_asks(pending.name)
         return request
 
     def answer(self, unique: int, error: int, payload: bytes) -> None:
         if (pending := self.pending.pop(unique, None)) is None:
             raise fail(errno.ENOENT)
         for inode in pending.locked if unique in self._read else ():
-            inode.asked_locked -= 1
+            inode.holder_answered(pending.name)
         self._read.discard(unique)
         if calls := self.callers.get(pending.thread):
             calls.answered_at, calls.answered_by = self._scheduler.now, self.server
@@ -323,6 +322,19 @@ class Notifications:
 
     async def requests_received(self, ino: int = 0) -> None:
         await self._send(self._kernel.requests_received(ino))
+
+    async def pages_written(self, ino: int) -> bool:
+        return bool(await self._send(self._kernel.pages_written(ino), False))
+
+    def lock_passed(self, ino: int) -> "asyncio.Future[None]":
+        """The thread of the barrier stays in the kernel until it has had the lock, also if the wait has ended."""
+        passed = self._kernel.lock_passed(ino)
+        if not passed.done():
+            self._process.spawn(self._send(self._kernel.pass_lock(self._kernel.inodes[ino])), "barrier")
+        return passed
+
+    def break_leases(self, _ino: int, **_: bool) -> None:
+        """No program of these simulations takes a lease."""
 
     async def setattr_applied(self, ino: int) -> None:
         while self._attached and self.requests.holds_setattr(ino):  # noqa: ASYNC110

@@ -311,8 +311,9 @@ def a_notification_is_the_barrier(patch: pytest.MonkeyPatch) -> None:
     async def pass_lock(self: SimKernel, inode: KernelInode) -> None:
         await self._invalidate_entry(inode.ino, b"/")
         inode.confirm()
+        inode.end_call()
 
-    patch.setattr(SimKernel, "_pass_lock", pass_lock)
+    patch.setattr(SimKernel, "pass_lock", pass_lock)
 
 
 def written_sizes_are_believed(patch: pytest.MonkeyPatch) -> None:

@@ -28,6 +28,7 @@ class Kernel:
         self.sizes: list[int] = []  # to which those of files were raised
         self.raising: Any = None  # until then no size is raised
         self.late: Any = None  # until then the caller of a SETATTR has not run
+        self.call: Any = None  # until then a call has the lock of the file
         self.learned: list[bytes] = []  # the paths of the files of which it was made to learn the size
         self.learning: Any = None  # until then it has not finished to learn a size
         self.running: dict[int, int] = {}  # threads that do not sleep, with their processor time
@@ -66,6 +67,18 @@ class Kernel:
     async def requests_received(self, ino: int = 0) -> None:
         while self.queued:
             await self.queued.pop(0)
+
+    async def pages_written(self, ino: int) -> bool:
+        return False  # as for a mount of an ordinary user
+
+    def lock_passed(self, ino: int) -> Any:
+        passed = self.world.future() if self.call is None else self.call
+        if self.call is None:
+            passed.set_result(None)
+        return passed
+
+    def break_leases(self, ino: int, *, for_writer: bool) -> None:
+        return
 
     async def setattr_applied(self, ino: int) -> None:
         if self.late is not None:

@@ -18,6 +18,9 @@ them up immediately before, because in a cluster it may keep only names of direc
 thread are stored. GETATTR is no proof, because only lseek() holds the lock for it; the filesystem answers GETATTR
 while it waits here.
 
+The same two events show the end of a call that consists of several requests (`call_ended`, GFS-201). The filesystem
+serves the writes, syncs and SETATTRs of the file meanwhile, so these requests end no such wait.
+
 A SETATTR costs one entry of a dictionary. Everything else happens only when another node wants the file.
 """
 
@@ -37,6 +40,7 @@ _NAMING: Final = frozenset({p.UNLINK, p.LINK})  # these lock the file that their
 _RENAMING: Final = frozenset({p.RENAME, p.RENAME2})  # these lock the last two
 # These lock the file of their node. The node of a copy is its target.
 _LOCKING: Final = frozenset({p.SETATTR, p.WRITE, p.FSYNC, p.FALLOCATE, p.LSEEK, p.SETXATTR, p.REMOVEXATTR}) | p.COPIES
+_SERVED_IN_CALL: Final = frozenset({p.SETATTR, p.WRITE, p.FSYNC})
 
 log = logging.getLogger("corral.fuse")
 
@@ -44,6 +48,7 @@ Asking: TypeAlias = tuple[int, int, int]
 """A request that waits for the filesystem: opcode, node, thread. Thread 0: none, or none that this process can see."""
 Place: TypeAlias = tuple[int, bytes]  # a directory, and a name in it
 Named: TypeAlias = tuple[int, Place]  # a file, and where a thread has found it
+Waits: TypeAlias = "dict[int, asyncio.Future[None]]"  # by file
 _NOWHERE: Final[Place] = (0, b"")
 _NONE: Final[Named] = (0, _NOWHERE)
 
@@ -66,7 +71,8 @@ class SetattrReplies:
         self._barrier = barrier
         self._made: dict[int, tuple[int, int]] = {}  # file -> time and thread of its last reply, until it is applied
         self._named: dict[int, tuple[Named, Named]] = {}  # by thread: the files that it has named last, newest first
-        self._waits: dict[int, asyncio.Future[None]] = {}  # file -> the call of `applied` that waits
+        self._waits: Waits = {}  # the calls of `applied` that wait
+        self._calls: Waits = {}  # the results of `call_ended`
 
     def made(self, node: int, thread: int = 0) -> None:
         """Records a reply. It is called while this node still has the file's cluster lock."""
@@ -94,21 +100,24 @@ class SetattrReplies:
     def arrived(self, opcode: int, node: int, thread: int) -> None:
         """Ends the waits for the files that a request's thread has locked. It is called for each request that has to
         wait for the filesystem."""
-        if self._waits:
+        if self._waits or self._calls:
             for locked in self._locked_by(opcode, node, thread):
-                self._end(locked)
+                _end(self._waits, locked)
+                if opcode not in _SERVED_IN_CALL:
+                    _end(self._calls, locked)
 
     def close(self) -> None:
         """The mount has ended."""
-        for node in list(self._waits):
-            self._end(node)
+        for waits in (self._waits, self._calls):
+            for node in list(waits):
+                _end(waits, node)
 
     async def applied(self, node: int) -> None:
         """Waits until the kernel has applied the replies for this file that were made before the call."""
         made = self._made.pop(node, None)
         if made is None or any(node in self._locked_by(*request) for request in self._requests.asking(made[0])):
             return
-        wait = self._pass(node, self._barrier(node, made[1]))
+        wait = _pass(self._waits, node, self._barrier(node, made[1]))
         while not (await asyncio.wait([wait], timeout=LATE_S))[0]:
             if not self._requests.holds_setattr(node):
                 log.warning(
@@ -116,37 +125,25 @@ class SetattrReplies:
                     "node gets the file now, and programs here may see an old size of it; is this machine overloaded?",
                     node, LATE_S,
                 )  # fmt: skip
-                self._end(node, wait)
+                _end(self._waits, node, wait)
 
     async def lock_passed(self, node: int, barrier: Callable[[], "asyncio.Future[bool]"]) -> None:
         """Waits until the holder of the file's lock has released it or waits for the filesystem, for at most PASS_S.
         The holder may also wait for a page whose READ the caller holds back, and then it delays no write-back."""
         if any(node in self._locked_by(*request) for request in self._requests.asking(0)):
             return
-        wait = self._pass(node, barrier())
+        wait = _pass(self._waits, node, barrier())
         await asyncio.wait([wait], timeout=PASS_S)
-        self._end(node, wait)
+        _end(self._waits, node, wait)
 
-    def _pass(self, node: int, barrier: "asyncio.Future[bool]") -> "asyncio.Future[None]":
-        wait = self._waits[node] = asyncio.get_running_loop().create_future()
-
-        def passed(_: object) -> None:
-            if not barrier.cancelled():
-                barrier.exception()  # marks it as retrieved: an error is counted where it occurs
-            self._end(node, wait)
-
-        def ended(_: object) -> None:
-            barrier.cancel()
-
-        barrier.add_done_callback(passed)
-        wait.add_done_callback(ended)
-        return wait
-
-    def _end(self, node: int, wait: "asyncio.Future[None] | None" = None) -> None:
-        if wait is None or self._waits.get(node) is wait:
-            wait = self._waits.pop(node, None)
-            if wait is not None and not wait.done():
-                wait.set_result(None)
+    def call_ended(self, node: int) -> "asyncio.Future[None]":
+        """Implements `Notifier.lock_passed`."""
+        asking = (each for each in self._requests.asking(0) if each[0] not in _SERVED_IN_CALL)
+        if not any(node in self._locked_by(*request) for request in asking):
+            return _pass(self._calls, node, self._barrier(node, 0))
+        ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        ended.set_result(None)
+        return ended
 
     def _locked_by(self, opcode: int, node: int, thread: int) -> tuple[int, ...]:
         """The files that the thread of this request has locked in the kernel."""
@@ -159,3 +156,26 @@ class SetattrReplies:
         if opcode in _RENAMING:
             return last[0][0], last[1][0]
         return (last[0][0],) if opcode in _NAMING else ()
+
+
+def _pass(waits: Waits, node: int, barrier: "asyncio.Future[bool]") -> "asyncio.Future[None]":
+    wait = waits[node] = asyncio.get_running_loop().create_future()
+
+    def passed(_: object) -> None:
+        if not barrier.cancelled():
+            barrier.exception()  # marks it as retrieved: an error is counted where it occurs
+        _end(waits, node, wait)
+
+    def ended(_: object) -> None:
+        barrier.cancel()
+
+    barrier.add_done_callback(passed)
+    wait.add_done_callback(ended)
+    return wait
+
+
+def _end(waits: Waits, node: int, wait: "asyncio.Future[None] | None" = None) -> None:
+    if wait is None or waits.get(node) is wait:
+        wait = waits.pop(node, None)
+        if wait is not None and not wait.done():
+            wait.set_result(None)

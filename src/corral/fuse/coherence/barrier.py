@@ -1,4 +1,4 @@
-"""Passes the kernel's lock of a file (`i_rwsem`) by a system call, for FUSE-6.
+"""Passes the kernel's lock of a file (`i_rwsem`) by a system call, for FUSE-6, and reaches the file for opens.py.
 
 The VFS takes this lock for removexattr(2), whatever the filesystem and the name of the attribute
 (Documentation/filesystems/locking.rst). So a thread of the mount's process opens the file on its own mount, by its
@@ -15,6 +15,10 @@ permissions of the root, which can cause the first two of these requests:
     GETXATTR     It asks for the ACL. After EAGAIN the kernel uses the mode, and caches nothing.
     LOOKUP       The kernel has forgotten the file, and the reply is ESTALE.
     REMOVEXATTR  The thread has the lock, and the reply is ENODATA.
+    OPEN         The reply is EACCES, or OWN_HANDLE, whose RELEASE does not reach the filesystem either.
+
+FUSE-48 An open also checks the permissions of the file. A notification makes the reply to that GETATTR void before it
+        is sent, because the kernel's size may have changed since the thread has read it.
 
 A handle needs CAP_DAC_READ_SEARCH, and the mount must still be at its place. A path is no substitute: its lookup waits
 for the kernel's lock of a directory, whose holder may wait for another node. notify.py has the barriers for these
@@ -26,9 +30,11 @@ import errno
 import os
 import struct
 import threading
-from typing import Final, final
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Final, NamedTuple, final
 
-from corral.api.gfs import Attributes
+from corral.api.gfs import ROOT, Attributes
 from corral.base.time import SECOND
 from corral.fuse import protocol as p
 from corral.fuse import replies
@@ -36,7 +42,9 @@ from corral.fuse.coherence import sizes
 from corral.fuse.servername import named_as_barrier
 
 _NO_SUCH_ATTRIBUTE: Final = "system.corral-barrier"  # The VFS checks no permission for names of this class.
-_ERRORS: Final = {p.GETXATTR: errno.EAGAIN, p.REMOVEXATTR: errno.ENODATA}
+_ERRORS: Final = {p.GETXATTR: errno.EAGAIN, p.REMOVEXATTR: errno.ENODATA, p.OPEN: errno.EACCES}
+OWN_HANDLE: Final = (1 << 63) - 1
+_OPENED: Final = replies.open_out(OWN_HANDLE, p.FOPEN_DIRECT_IO | p.FOPEN_KEEP_CACHE | p.FOPEN_NOFLUSH)
 _CLONE_FS: Final = 0x200
 _AT_FDCWD: Final = -100
 # blksize, nlink, uid, gid, mode, ino, size, blocks, atime, ctime, mtime, dev_major and dev_minor of struct statx
@@ -45,39 +53,70 @@ _STATX: Final = struct.Struct("=4xI8xIIIH2xQQQ8xqI4x16xqI4xqI4x8xII")
 _libc: Final = ctypes.CDLL(None, use_errno=True)
 
 
+class Target(NamedTuple):
+    place: sizes.Place
+    node: int
+    generation: int
+
+
+class Visit(NamedTuple):
+    """A thread that uses the mount. It has the kernel's attributes of the root and of its file, by their nodes."""
+
+    attributes: dict[int, Attributes]
+    may_open: bool
+
+
 @final
 class FileBarrier:
-    """The barriers of one mount. `threads` has the threads that are in `run`, each with the kernel's attributes of the
-    root. `failure` says why the last file could not be reached, and is empty if it could."""
+    """The barriers of one mount. `threads` has the threads that are in a `visit`. `failure` says why the last file
+    could not be reached, and is empty if it could."""
 
     def __init__(self) -> None:
-        self.threads: Final[dict[int, Attributes]] = {}
+        self.threads: Final[dict[int, Visit]] = {}
         self.failure = ""
+        self.lacks_privilege = False
 
-    def run(self, place: sizes.Place, node: int, generation: int) -> None:
-        """Blocks until this thread has had the lock of a file. Raises FileNotFoundError if it cannot reach the file.
-        The thread gets a working directory of its own."""
-        thread = threading.get_native_id()
+    def run(self, target: Target) -> None:
+        """Blocks until this thread has had the lock of a file. Raises FileNotFoundError if it cannot reach the file."""
         try:
-            file = self._open(thread, place, node, generation)
+            with self.visit(target, may_open=False) as file:
+                pass_lock(file)
+        except OSError as error:
+            self._note(error)
+            raise FileNotFoundError(errno.ENOENT, "the file cannot be reached") from error
+
+    @contextmanager
+    def visit(self, target: Target, *, may_open: bool) -> Iterator[int]:
+        """Yields a descriptor of the kind O_PATH for a file. Raises OSError. The thread gets a working directory of
+        its own."""
+        thread, visit = threading.get_native_id(), Visit({}, may_open)
+        try:
             try:
+                file = self._open(thread, visit, target)
+            except OSError as error:
+                self._note(error)
+                raise
+            try:
+                self.failure = ""
+                visit.attributes[target.node] = _cached_attributes(file, target.place[1])
                 with named_as_barrier():  # If this process dies meanwhile, its guardian must free the thread.
-                    pass_lock(file)
+                    yield file
             finally:
                 os.close(file)
-            self.failure = ""
-        except OSError as error:
-            if error.errno != errno.ESTALE:
-                self.failure = error.strerror or str(error)
-            raise FileNotFoundError(errno.ENOENT, "the file cannot be reached") from error
         finally:
             self.threads.pop(thread, None)
 
-    def _open(self, thread: int, place: sizes.Place, node: int, generation: int) -> int:
-        mountpoint, device = place
+    def _note(self, error: OSError) -> None:
+        self.lacks_privilege |= error.errno in (errno.EPERM, errno.ENOSYS)
+        if error.errno != errno.ESTALE:
+            self.failure = error.strerror or str(error)
+
+    def _open(self, thread: int, visit: Visit, target: Target) -> int:
+        (mountpoint, device), node, generation = target
         root = os.open(mountpoint, os.O_PATH | os.O_CLOEXEC)
         try:
-            self.threads[thread] = _cached_attributes(root, device)
+            visit.attributes[ROOT] = _cached_attributes(root, device)
+            self.threads[thread] = visit
             if _libc.unshare(_CLONE_FS) != 0:
                 raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
             os.fchdir(root)
@@ -88,11 +127,13 @@ class FileBarrier:
         finally:
             os.chdir("/")  # Otherwise the mount would stay in use.
 
-    def reply(self, opcode: int, thread: int) -> tuple[int, bytes]:
+    def reply(self, opcode: int, node: int, thread: int) -> tuple[int, bytes]:
         """Returns the errno and the payload for a request of one of `threads`."""
-        root = self.threads.get(thread)
-        if opcode == p.GETATTR and root is not None:
-            return 0, replies.attributes_out(root, 0)
+        visit = self.threads.get(thread)
+        if visit is not None and opcode == p.GETATTR and node in visit.attributes:
+            return 0, replies.attributes_out(visit.attributes[node], 0)
+        if visit is not None and opcode == p.OPEN and visit.may_open:
+            return 0, _OPENED
         return _ERRORS.get(opcode, errno.ESTALE), b""
 
 
@@ -118,9 +159,15 @@ def why_no_handles() -> str:
     return ""
 
 
-def _cached_attributes(root: int, device: int) -> Attributes:
-    """Returns the kernel's attributes of a directory of the mount with this device number, without a request."""
-    blksize, nlink, uid, gid, mode, ino, size, blocks, *times, major, minor = _STATX.unpack_from(sizes.statx(root))
+def cached_size(file: int) -> int:
+    """Returns the kernel's size of a file, without a request."""
+    size: int = _STATX.unpack_from(sizes.statx(file))[6]
+    return size
+
+
+def _cached_attributes(file: int, device: int) -> Attributes:
+    """Returns the kernel's attributes of a file of the mount with this device number, without a request."""
+    blksize, nlink, uid, gid, mode, ino, size, blocks, *times, major, minor = _STATX.unpack_from(sizes.statx(file))
     if (major, minor) != (0, device):
         raise OSError(errno.EXDEV, "the mount has been detached, moved or covered")
     atime, ctime, mtime = (times[at] * SECOND + times[at + 1] for at in (0, 2, 4))

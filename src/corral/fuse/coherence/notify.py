@@ -54,18 +54,21 @@ from functools import partial
 from mmap import mmap
 from typing import Final, Protocol, TypeAlias, final
 
-from corral.api.gfs import INO_MASK, REPLY_HELD, Caller, Privileges
+from corral.api.gfs import INO_MASK, QUEUED_UNSEEN, REPLY_HELD, ROOT, Caller, Privileges
 from corral.base.time import MILLISECOND
 from corral.base.world import Buffer
 from corral.fuse import callers, device, replies
-from corral.fuse.coherence import sizes
+from corral.fuse import protocol as p
+from corral.fuse.coherence import opens, sizes
 from corral.fuse.coherence.applied import SetattrReplies
-from corral.fuse.coherence.barrier import FileBarrier
+from corral.fuse.coherence.barrier import FileBarrier, Target
 from corral.fuse.requests import OpenRequests
 from corral.fuse.restart.ledger import Ledger
 from corral.real.proc.runnable import time_if_runnable
 
 THREADS_MAX: Final = 8  # for each kind of notification
+LOCK_THREADS_MAX: Final = 256  # for each kind that can wait for a file's lock until its hand-over has ended
+MEMORY_S: Final = 1.0  # the wait for the memory of a process
 DROPS_AT_ONCE: Final = 256  # files whose caches the kernel is asked to drop at a time
 LOOK_S: Final = 0.002  # the time between two looks at a thread that has not applied its reply
 PROGRESS_NS: Final = 10 * MILLISECOND  # processor time in which a thread has certainly applied it
@@ -96,11 +99,13 @@ class KernelNotifier:
         self._names = _Writers(loop)
         self._sizes = _Writers(loop)
         self._voiding = _Writers(loop)
-        self._barriers = _Writers(loop)
+        self._barriers = _Writers(loop, LOCK_THREADS_MAX)
+        self._opening = _Writers(loop, LOCK_THREADS_MAX)
         self._syncing = _Writers(loop)
         self._learning = _Writers(loop)
         self._looking = _Writers(loop)
         self._examining = _Writers(loop)
+        self._peeking = _Writers(loop)
         self._nudging = _Writers(loop)
         self._learned: list[sizes.Learning] = []  # calls of `learn_size` under way
         self._device_writers = (
@@ -111,11 +116,14 @@ class KernelNotifier:
             self._voiding,
             self._barriers,
             self._syncing,
+            self._opening,
         )
-        self._all_writers = (*self._device_writers, self._learning, self._looking, self._examining, self._nudging)
+        others = self._learning, self._looking, self._examining, self._peeking, self._nudging
+        self._all_writers = (*self._device_writers, *others)
         self.requests: Final = OpenRequests()
         self.setattrs = SetattrReplies(self._pass_lock, self.requests)
         self.barrier: Final = FileBarrier()
+        self._opens: Final = opens.OwnOpens(self.barrier, self._opening.write)
         self.entry_waits = False  # A probe has shown that INVAL_ENTRY waits for the lock of a file.
         self._attached = False
         # The session sets these two.
@@ -124,6 +132,7 @@ class KernelNotifier:
         self.place: sizes.Place | None = None  # set when it is known
         # Set by INIT, according to the kernel's version.
         self.can_prune = False
+        self.skips_flush = False
         self.waits_for_writes = False
         self.drops_overwritten = False
 
@@ -187,6 +196,32 @@ class KernelNotifier:
         if self._attached:
             await self.intake.all_received()
 
+    async def pages_written(self, ino: int) -> bool:
+        target = self._target(ino)
+        # The close of a file with a FLUSH always waits for the file's lock.
+        return target is not None and self.skips_flush and await self._opens.wait_for_copies(target)
+
+    def lock_passed(self, ino: int) -> asyncio.Future[None]:
+        return self.setattrs.call_ended(ino)
+
+    def break_leases(self, ino: int, *, for_writer: bool) -> asyncio.Future[bool] | None:
+        target = self._target(ino)
+        return (
+            None if target is None else asyncio.ensure_future(self._opens.break_leases(target, for_writer=for_writer))
+        )
+
+    def _target(self, ino: int) -> Target | None:
+        if not self._attached or self.place is None or not (known := self.ledger.nodes.get(ino)):
+            return None
+        return Target(self.place, ino, known[0])
+
+    def before_own_reply(self, opcode: int, node: int, thread: int) -> "asyncio.Future[bool] | None":
+        """Notes a request of a thread of `barrier`. Returns a future for which its reply must wait, or None."""
+        self.setattrs.arrived(opcode, node, thread)
+        if opcode == p.GETATTR and node != ROOT:
+            return self._attributes.write(replies.inval_inode(node, -1, 0))
+        return None
+
     async def raise_size(self, ino: int, size: int) -> None:
         if self._attached:
             await self._sizes.write((replies.store(ino, size - 1, 1), _UNREADABLE))
@@ -217,8 +252,8 @@ class KernelNotifier:
         return asyncio.ensure_future(self._pass(ino, thread, writers or self._barriers))
 
     async def _pass(self, ino: int, thread: int, writers: "_Writers") -> bool:
-        place, known = self.place, self.ledger.nodes.get(ino)
-        if self._attached and place and known and await writers.write(partial(self.barrier.run, place, ino, known[0])):
+        target = self._target(ino)
+        if target is not None and await writers.write(partial(self.barrier.run, target)):
             return True
         if self._attached:
             await writers.write(replies.inval_entry(ino, b"/"))
@@ -250,11 +285,16 @@ class KernelNotifier:
             await self._looking.write(look)
         return dict(found)
 
-    async def write_flags(self, thread: int, ino: int) -> int:
-        found: list[int] = []
+    async def write_flags(self, thread: int, ino: int, offset: int = 0) -> int:
+        found: list[int | Callable[[], int]] = [0]
         if self._attached:
-            await self._examining.write(lambda: found.append(callers.write_flags(thread, ino & INO_MASK)))
-        return found[0] if found else 0
+            await self._examining.write(lambda: found.append(callers.write_flags(thread, ino & INO_MASK, offset)))
+        result, read = found[-1], [QUEUED_UNSEEN]
+        if isinstance(result, int):
+            return result
+        if self._attached:
+            await asyncio.wait([self._peeking.write(lambda: read.append(result()))], timeout=MEMORY_S)
+        return read[-1]
 
     async def privileges(self, caller: Caller, owner: int, group: int) -> Privileges:
         found: list[Privileges] = []
@@ -290,7 +330,8 @@ def _open_and_close(directory: str) -> None:
 class _Writers:
     """Threads that write to /dev/fuse, each message as one notification."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, threads_max: int = THREADS_MAX) -> None:
+        self._threads_max = threads_max
         self.sent = 0
         self.failed = 0
         self.since: dict[asyncio.Future[bool], int] = {}  # when each unfinished job was requested, the oldest first
@@ -331,7 +372,7 @@ class _Writers:
             self.since[future] = time.monotonic_ns()
             if self._idle >= len(self._queue):
                 self._lock.notify()
-            elif len(self._threads) < THREADS_MAX:
+            elif len(self._threads) < self._threads_max:
                 thread = threading.Thread(target=self._run, name="fuse-notify", daemon=True)
                 self._threads.append(thread)
                 thread.start()

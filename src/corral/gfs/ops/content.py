@@ -7,7 +7,7 @@ While a file is open for writing here, with O_WRONLY as well as with O_RDWR, its
 invalidation never has to wait for a page whose write waits for this node to get the glock back (see `Notifier`).
 """
 
-from errno import EFBIG, EINVAL, EIO, EISDIR, ENOBUFS, ENOSPC, ENXIO
+from errno import EAGAIN, EFBIG, EINVAL, EIO, EISDIR, ENOBUFS, ENOSPC, ENXIO
 from functools import partial
 from typing import Any, Final, final
 
@@ -38,6 +38,7 @@ from corral.gfs.space.superblocks import Superblocks
 from corral.gfs.volume import Volume
 
 SIZE_MAX: Final = 1 << 44  # bytes
+PIECE_MIN: Final = 256  # The kernel divides a call after 256 pages or parts of pages, so after at least so many bytes.
 ZERO_STEP: Final = 256  # reserved blocks that are filled with zeros at a time: 1 MiB
 ZEROS: Final = bytes(BLOCK)
 
@@ -53,7 +54,7 @@ class Write:
 
     __slots__ = (
         "append", "came", "data", "direct", "failure", "from_cache", "inode", "length", "offset", "outdated",
-        "outdated_end", "raises", "shortage", "size", "spans", "version",
+        "outdated_end", "raises", "shortage", "size", "size_known", "spans", "version",
     )  # fmt: skip
 
     def __init__(self, inode: Inode, offset: int, data: Buffer, append: bool, from_cache: bool, direct: bool) -> None:
@@ -65,6 +66,7 @@ class Write:
         self.from_cache: Final = from_cache
         self.direct: Final = direct
         self.version: Final = inode.content_version  # when the request came
+        self.size_known: Final = inode.view.size_next  # The kernel knew at least this size then.
         self.size = 0  # of the file before the write
         self.failure: OSError | None = None
         self.raises = False  # The kernel must know the size before the reply.
@@ -199,8 +201,8 @@ class Content:
                     await volume.throttle()
             if inode.view.sweeping and not direct and not write.from_cache:
                 await self._kernel.sweeps[inode.number].admit(write.offset, write.length)
-            if direct:
-                await volume.hold(inode, EX)  # A direct write locks no page, so a hand-over need not serve it.
+            if direct:  # It locks no page, so a hand-over serves it only while it waits for the end of a call.
+                await volume.hold(inode, EX, IO if inode.view.in_call and self._kernel.waits.serves_call(inode) else 0)
             elif not self._try_hold_io(inode.glock, EX):
                 await volume.hold(inode, EX, IO)
             elif not inode.loaded:
@@ -210,12 +212,20 @@ class Content:
             raise
 
     async def _learn_flags(self, write: Write, ino: int, thread: int) -> None:
-        """Examines the caller's system call if its flags could change the place of the write (GFS-96)."""
-        in_doubt = write.inode.view.may_hide_flag(write.offset, write.size, append=write.append)
+        """Examines the caller's system call if its flags could change the place of the write (GFS-96). Raises
+        EAGAIN for an asynchronous write that may be an append, and would replace bytes (GFS-202)."""
+        view = write.inode.view
+        in_doubt = view.may_hide_flag(write.offset, write.size, append=write.append)
         callers = self._kernel.callers if in_doubt and not write.from_cache else None
         if callers is not None:
-            flags = await callers.write_flags(thread, ino)
-            write.append = not flags & RWF_NOAPPEND if write.append else bool(flags & RWF_APPEND)
+            flags = await callers.write_flags(thread, ino, write.offset)
+            signs = 0 if write.append else view.signs_of_append(thread, write.offset, flags, write.size_known)
+            if signs >= 2 and write.offset < write.size:
+                view.append_refused(thread, write.offset, write.length, direct=write.direct)
+                write.raises = True
+                raise OSError(EAGAIN, "another node has extended the file; submit the append again")
+            # After a truncation an error would not help, because no notification lowers the kernel's size.
+            write.append = not flags & RWF_NOAPPEND if write.append else bool(flags & RWF_APPEND) or signs == 3
 
     async def _apply(self, write: Write, handle: int) -> int:
         """Writes the bytes of a program's call, and notes what that outdates in the kernel. Returns their number."""
@@ -233,8 +243,10 @@ class Content:
         if outdated >= 0:
             write.outdate(outdated)
         written = await self._write_bytes(write, start, fitting) if length else 0
+        if write.append and inode.glock.phase != INVALIDATING:  # A buffered call is also divided at the end of a page.
+            view.request_served(is_last=length < PIECE_MIN and (direct or (offset + length) % BLOCK != 0))
         if written < length and direct:
-            write.raises = True  # The kernel makes EIO of a short write by io_uring or libaio; see `_note_failure`.
+            _expect_cut(write)  # The kernel makes EIO of a short write by io_uring or libaio.
             if not write.append and written < len(fitting):
                 write.failure = self.shortage("for the rest")
         elif written < length:
@@ -296,10 +308,9 @@ class Content:
 
     def _note_failure(self, write: Write, error: OSError) -> None:
         write.failure = error
-        # After a failed write of io_uring or libaio, the kernel cuts the file to the size that it knows. This request
-        # may be one of several of which the write consists, and the size rises only after the last.
-        write.raises = write.direct
-        if not write.direct:
+        if write.direct:
+            _expect_cut(write)
+        else:
             write.outdate(write.offset)
         if write.from_cache:
             # The kernel keeps mapped pages whose write has failed as clean ones, with bytes that no other node sees.
@@ -328,7 +339,7 @@ class Content:
                 await drop
             finally:
                 inode.view.size_shown(inode.size)
-        if raising is not None:
+        if raising is not None and write.direct:  # Otherwise it follows the drop, which waits for this reply.
             await raising
 
     def drop_read_pages(self, inode: Inode, pages: ReadPages, offset: int, end: int) -> Any:
@@ -683,6 +694,14 @@ def _first_run(data: memoryview, offset: int) -> tuple[int, bool]:
     while at < len(data) and ZEROS.startswith(data[at : at + BLOCK]) == is_zero:
         at += BLOCK
     return offset + min(at, len(data)), is_zero
+
+
+def _expect_cut(write: Write) -> None:
+    """After a failed direct write of io_uring or libaio, the kernel cuts the file to the size that it knows. So it must
+    know the size, which rises only after the last request of a call, and no other node may append first (GFS-201)."""
+    write.raises = True
+    if write.inode.glock.phase != INVALIDATING:
+        write.inode.view.request_served(is_last=False)
 
 
 def _expect_mapping(write: Write, start: int, written: int, *, drops: bool) -> None:

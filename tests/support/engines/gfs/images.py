@@ -88,6 +88,14 @@ class Pages:
 
     raise_size = learn_size = invalidate_entry = requests_received = setattr_applied = forget_unused = nothing
 
+    def break_leases(self, ino, for_writer):
+        return None
+
+    def lock_passed(self, ino):
+        passed = self._world.future()
+        passed.set_result(None)
+        return passed
+
     def size_learned(self, ino):
         return None
 

@@ -1,12 +1,26 @@
-"""GFS-94 to GFS-96: writes of which a request shows only a part, because they use a mapping or a flag of one call."""
+"""GFS-94 to GFS-96, GFS-202: writes of which a request shows only a part, because of a mapping or a call's flag."""
 
 import errno
+from contextlib import nullcontext
+from itertools import product
 
 import pytest
 
-from corral.api.gfs import FLAG_IMMUTABLE, O_DIRECT, ROOT, RWF_APPEND, RWF_NOAPPEND, Privileges
+from corral.api.gfs import (
+    FLAG_IMMUTABLE,
+    O_DIRECT,
+    QUEUED_APPEND,
+    QUEUED_UNSEEN,
+    ROOT,
+    RWF_APPEND,
+    RWF_NOAPPEND,
+    Changes,
+    Privileges,
+)
+from corral.base.time import SECOND
 from corral.gfs.cache.kernel.outdated import OutdatedBytes
 from corral.gfs.cache.kernel.view import KernelView
+from corral.gfs.cache.kernel.waits import CALL_PATIENCE
 from corral.gfs.disk.format import BLOCK
 from corral.gfs.ops.kernel.lostpages import REMEMBERED, LostPages
 from tests.support.engines.gfs.nodes import ME
@@ -98,7 +112,7 @@ class Examining(Kernel):
 
     flags = examined = 0
 
-    async def write_flags(self, thread, ino):
+    async def write_flags(self, thread, ino, offset):
         self.examined += 1
         return self.flags
 
@@ -158,3 +172,67 @@ def test_rwf_noappend_writes_at_its_offset():
     pair.kernel.flags = RWF_NOAPPEND
     pair.run(write(pair.one, handle, 0, b"n", append=True))
     assert pair.read(pair.two, ino)[::BLOCK] == b"n21"
+
+
+@pytest.mark.slow
+def test_an_asynchronous_write_fails_with_two_signs_of_an_append():
+    for flags, is_raised, signs in product((0, O_DIRECT), (False, True), range(4)):
+        pair, ino, handle = extended_by_two(flags)
+        if is_raised:  # A guest or a database has asked for the size.
+            pair.attributes(ino)
+        pair.kernel.flags = signs * QUEUED_APPEND
+        fails = signs.bit_count() + (not is_raised) >= 2
+        with pytest.raises(BlockingIOError) if fails else nullcontext():
+            pair.run(write(pair.one, handle, BLOCK, b"1" * BLOCK))
+        assert pair.read(pair.two, ino)[::BLOCK] == (b"o2" if fails else b"o1"), "GFS-202"
+        assert not fails or pair.kernel.sizes[-1] == 2 * BLOCK, "the repetition must find the end"
+
+
+@caught_by("GFS-202", test_an_asynchronous_write_fails_with_two_signs_of_an_append)
+def test_plant_the_old_end_is_no_sign(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(KernelView, "signs_of_append", lambda _self, _thread, _offset, flags, _size: flags.bit_count())
+
+
+def test_the_further_requests_of_a_refused_append_fail_and_a_repeated_write_does_not():
+    pair, ino, handle = extended_by_two(O_DIRECT)
+    pair.kernel.flags = QUEUED_UNSEEN
+    for offset in (BLOCK, BLOCK + 512):
+        with pytest.raises(BlockingIOError):
+            pair.run(write(pair.one, handle, offset, b"1" * 512))
+    pair.run(pair.one.setattr(ino, Changes(size=2 * BLOCK), handle, ME))  # The kernel takes the write back.
+    for offset in (BLOCK, BLOCK + 512, BLOCK + 1024):
+        assert pair.run(write(pair.one, handle, offset, b"1" * 512)) == 512
+
+
+def test_a_buffered_append_fails_again_if_it_chose_its_offset_before_the_kernel_learned_the_size():
+    pair, _, handle = extended_by_two(0)
+    pair.kernel.flags = QUEUED_UNSEEN
+    for _ in range(2):
+        with pytest.raises(BlockingIOError):
+            pair.run(write(pair.one, handle, BLOCK, b"1"))
+        pair.run(pair.world.sleep_until(pair.world.now() + 1))
+    assert pair.run(write(pair.one, handle, BLOCK, b"1")) == 1, "this one knows the size, so it is no append"
+
+
+def test_an_asynchronous_append_writes_at_the_end_that_another_node_has_cut():
+    pair, ino, handle = extended_by_two(0)
+    pair.truncate_by_two(1)
+    pair.kernel.flags = QUEUED_APPEND | QUEUED_UNSEEN
+    pair.run(write(pair.one, handle, BLOCK, b"1"))
+    assert pair.read(pair.two, ino) == b"o1"
+
+
+@pytest.mark.parametrize("ends", [True, False])
+def test_a_file_stays_until_the_kernel_has_taken_a_failed_write_back(ends):
+    pair, ino, handle = extended_by_two(O_DIRECT)
+    pair.kernel.flags, pair.kernel.call = QUEUED_APPEND, pair.world.future()
+    with pytest.raises(BlockingIOError):
+        pair.run(write(pair.one, handle, BLOCK, b"1" * BLOCK))
+    opening = pair.world.spawn(pair.two.open(ino, O_RDWR, ME), "open")
+    pair.run(pair.world.sleep_until(pair.world.now() + SECOND))
+    assert not opening.done(), "GFS-201"
+    if ends:
+        pair.run(pair.one.setattr(ino, Changes(size=2 * BLOCK), handle, ME))
+        pair.kernel.call.set_result(None)
+    pair.run(pair.world.sleep_until(pair.world.now() + (SECOND if ends else CALL_PATIENCE)))
+    assert opening.done()

@@ -25,6 +25,7 @@ from corral.gfs.cache.kernel.filled import FilledPages
 from corral.gfs.cache.kernel.keptnames import LATE, KeptNames
 from corral.gfs.cache.kernel.sweep import Sweep
 from corral.gfs.cache.kernel.view import Place
+from corral.gfs.cache.kernel.waits import KernelWaits
 from corral.gfs.disk.format import BLOCK
 from corral.gfs.locking.glock import EX, INVALIDATING
 from corral.gfs.locking.glocks import Glocks
@@ -50,6 +51,7 @@ class KernelCaches:
         self.notifier = notifier
         self.names: Final = KeptNames(world, self._runnable)
         self.sweeps: Final[dict[int, Sweep]] = {}  # under way, by the number of the inode
+        self.waits: Final = KernelWaits(world)
         self._world: Final = world
         self._locks: Final = locks
         self._root: Final = root
@@ -183,6 +185,7 @@ class KernelCaches:
         if notifier is not None:
             await notifier.setattr_applied(self.ino_of(inode.number))
         passes = missed = 0
+        may_come_late = inode.filled is not None
         while True:
             known = True
             if notifier is not None and view.caches and inode.in_use():
@@ -190,7 +193,7 @@ class KernelCaches:
                 passes += 1
                 is_busy = view.was_used and glock.reused and inode.size > SWEPT_SIZE
                 if passes > PASSES_MAX or is_busy or self.writes_late(inode):
-                    known = await self._sweep(inode, notifier)
+                    known, may_come_late = await self._sweep(inode, notifier)
                 else:
                     known = await notifier.invalidate_inode(self.ino_of(inode.number))
             await self._locks.wait_drained(glock)
@@ -209,8 +212,7 @@ class KernelCaches:
                 served = glock.io_served
                 await notifier.setattr_applied(self.ino_of(inode.number))  # of truncations served in the meantime
                 if glock.io_served == served and not view.notifying:
-                    if self.writes_late(inode):
-                        inode.filled = FilledPages()
+                    inode.filled = FilledPages() if may_come_late and self.writes_late(inode) else None
                     return
 
     async def void_last_replies(self, inode: Inode) -> None:
@@ -223,25 +225,27 @@ class KernelCaches:
         """Returns whether the kernel may write pages of this file back after an invalidation has ended."""
         return inode.may_be_mapped() and self.notifier is not None and not self.notifier.waits_for_writes
 
-    async def _take_write_backs(self, inode: Inode, notifier: Notifier) -> None:
-        """Serves the copies of pages that the kernel had made before the invalidation. The sweep still holds back the
-        requests that would fill pages, so there are no new copies. A reply can release a second copy of its page."""
-        glock = inode.glock
+    async def _take_write_backs(self, inode: Inode, notifier: Notifier) -> bool:
+        """Serves the copies of pages that the kernel had made before the invalidation, and returns whether the kernel
+        has confirmed that none is left. The sweep still holds back the requests that would fill pages, so there are no
+        new copies. A reply can release a second copy of its page. The kernel is asked last, because that question can
+        leave a thread behind if it finds a copy."""
+        glock, ino = inode.glock, self.ino_of(inode.number)
         for _ in range(RECEIVED_MAX):
             await self._locks.wait_drained(glock)
             served = glock.io_served
-            await notifier.requests_received(self.ino_of(inode.number))
+            await notifier.requests_received(ino)
             if glock.io_served == served:
-                return
+                break
+        return await self.waits.copies(notifier, ino)
 
-    async def _sweep(self, inode: Inode, notifier: Notifier) -> bool:
+    async def _sweep(self, inode: Inode, notifier: Notifier) -> tuple[bool, bool]:
+        """Returns whether the kernel had the inode, and whether it may still write back a copy of a page."""
         sweep = self.sweeps[inode.number] = Sweep(self._world, notifier, self.ino_of(inode.number))
         inode.view.sweep_begun()
         try:
             known = await sweep.run(inode.size)
-            if self.writes_late(inode):
-                await self._take_write_backs(inode, notifier)
-            return known
+            return known, self.writes_late(inode) and not await self._take_write_backs(inode, notifier)
         finally:
             sweep.end()
             inode.view.sweep_ended()

@@ -2,7 +2,8 @@
 
 Such a kernel copies a changed page and sends the copy later. An invalidation drops the page and does not wait for the
 copy. But the kernel sends no READ or WRITE for a page while a copy of it is under way. So a page that it writes back is
-from before the last hand-over exactly if no such request has filled it since.
+from before the last hand-over exactly if no such request has filled it since. This is needed only where the kernel
+could not confirm that it had no copy left (waits.py).
 """
 
 from typing import Final, final

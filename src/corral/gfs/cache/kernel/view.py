@@ -27,10 +27,12 @@ Invariants:
   GFS-25  The kernel's size of a file lies between `size_min` and `size_max`, however late it applies a reply.
   GFS-26  A read returns what the file contained at some moment of the call, within the limits in design/fuse.md.
   GFS-96  A pwritev2 with RWF_APPEND writes at the end of the file, also if the kernel knows another size.
+  GFS-202 An asynchronous write with RWF_APPEND does not replace what another node has appended.
 """
 
 from typing import Final, TypeAlias, final
 
+from corral.api.gfs import QUEUED_APPEND, QUEUED_UNSEEN
 from corral.base.time import Instant
 
 NO_SIZE: Final = 1 << 63  # larger than any file
@@ -55,6 +57,7 @@ class KernelView:
         "grown_from",
         "has_pages",
         "hidden_from",
+        "in_call",
         "is_inherited",
         "last_name",
         "lease_from",
@@ -64,6 +67,8 @@ class KernelView:
         "owner_unknown",
         "raising",
         "reader",
+        "refused_at",
+        "refused_rest",
         "replied",
         "size_due",
         "size_enough",
@@ -91,6 +96,10 @@ class KernelView:
         self.truncating = False  # the reply to a truncation may not be applied
         self.grown_from = NO_SIZE  # Another node has extended the file, and a write may still take this for its size.
         self.hidden_from = NO_SIZE  # replies report no larger size, while pages are dropped after a direct write
+        # Calls.
+        self.in_call = False  # The call that has the file's lock in the kernel may send more requests (waits.py).
+        self.refused_at = NO_SIZE  # The repetition of a refused append may still take this for the size.
+        self.refused_rest: tuple[int, int] | None = None  # the thread and the offset of its next request
         # Attributes and pages.
         self.caches = False  # the kernel may use its pages or attributes without a request
         self.replied = False  # callers may still apply replies with its attributes
@@ -151,6 +160,15 @@ class KernelView:
         if append:
             return offset != size and not min(self.size_next, self.grown_from) <= offset <= max(size, self.size_max)
         return self.grown_from <= offset < size or size < offset <= self.size_max
+
+    def signs_of_append(self, thread: int, offset: int, flags: int, size_known: int) -> int:
+        """Counts the three signs that an asynchronous write for which `may_hide_flag` holds is an append (GFS-202).
+        `flags` is the result of `Callers.write_flags`, and `size_known` was `size_next` when the request came. Each
+        sign alone can mislead. A program that has taken a lock or asked for the size does not have the first."""
+        if self.refused_rest == (thread, offset):
+            return 3
+        at_old_end = offset in (size_known, self.refused_at) or size_known <= offset == self.size_max
+        return int(at_old_end) + int(flags & QUEUED_APPEND != 0) + int(flags & QUEUED_UNSEEN != 0)
 
     def raise_needs_voiding(self, size: int) -> bool:
         """Returns whether earlier replies must be made void before the size is raised. A notification voids earlier
@@ -258,6 +276,20 @@ class KernelView:
         if not self.truncating:
             self.size_min = self.size_enough = self.size_next
         self.size_due = 0
+        self.in_call = False
+
+    def request_served(self, *, is_last: bool) -> None:
+        """A write has been served outside a hand-over. `is_last`: its call certainly sends no further request."""
+        self.in_call = not is_last
+
+    def call_ended(self) -> None:
+        self.in_call = False
+
+    def append_refused(self, thread: int, offset: int, length: int, *, direct: bool) -> None:
+        """The kernel sends all requests of a direct write at once, and learns the size before the reply. After another
+        write it learns the size in the background."""
+        self.refused_rest = (thread, offset + length) if direct else None
+        self.refused_at = offset if not direct and self.size_next <= offset else NO_SIZE
 
     def page_written_back(self) -> None:
         self.caches |= not self.sweeping
@@ -297,6 +329,7 @@ class KernelView:
         """A write was applied at its own offset. It has held the file's lock in the kernel, so the next append has not
         chosen its offset yet. A notification alone does not show that."""
         self.grown_from = self.size_next if self.size_next < size else NO_SIZE
+        self.refused_at = NO_SIZE
 
     def extension_sent(self, before: int, size: int, end: int) -> None:
         """The reply to a WRITE or FALLOCATE will raise the kernel's size to `end`. `before`: the size of the file
@@ -322,6 +355,7 @@ class KernelView:
 
     def truncation_begun(self) -> None:
         self.truncations += 1
+        self.refused_rest = None  # The kernel ends a failed direct write behind its size in this way.
         self.has_pages = True  # the kernel may have cached the page that becomes the last one
 
     def truncation_sent(self, before: int, size: int, *, writers: bool) -> None:

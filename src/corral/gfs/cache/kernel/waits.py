@@ -1,0 +1,101 @@
+"""The waits of a hand-over for work that is under way in the kernel: a call of several requests, and copies of pages.
+
+Both can depend on the kernel's lock of the file, whose holder may wait for this hand-over. So each wait has a way past
+such a holder, and a bound.
+
+Invariants:
+  GFS-200  Before Linux 6.16, a file is given up only when the kernel has no copy of a changed page left.
+  GFS-201  No other node gets a file between two requests of one append, or between a failed direct write and the
+           truncation by which the kernel takes that write back.
+"""
+
+from collections.abc import Callable
+from typing import Any, Final, final
+
+from corral.api.gfs import Notifier
+from corral.base.time import MILLISECOND, SECOND, Nanoseconds
+from corral.base.world import World
+from corral.gfs.cache.inode import Inode
+from corral.gfs.locking.glock import EX, IO
+
+FIRST_PAUSE: Final = 20 * MILLISECOND  # between the first two questions for copies; each further pause is twice as long
+QUESTIONS_MAX: Final = 12  # These take 82 s.
+LOOK: Final = 5 * MILLISECOND  # between two looks for a write that cannot be served
+CALL_PATIENCE: Final = 10 * SECOND  # for the next request of a call
+
+
+@final
+class KernelWaits:
+    def __init__(self, world: World) -> None:
+        self._world: Final = world
+        self._passed: Final[dict[int, Any]] = {}  # by inode: the future that completes at the end of its call
+
+    async def copies(self, notifier: Notifier, ino: int) -> bool:
+        """Waits until each page that the kernel has copied for a write-back is written. Returns False if that cannot
+        be shown. A question that finds a copy waits for the file's lock, and the next one passes it."""
+        answer = self._world.future()
+        watch = _Watch(self._world, answer)
+
+        async def ask() -> None:
+            is_written = await notifier.pages_written(ino)
+            if not answer.done():
+                answer.set_result(is_written)
+
+        for asked in range(QUESTIONS_MAX):
+            self._world.spawn(ask(), "gfs: wait for the kernel's copies of pages")
+            if await watch.completes(FIRST_PAUSE << asked):
+                return bool(await answer)
+            await notifier.requests_received()
+        return False
+
+    async def call(self, notifier: Notifier, ino: int, inode: Inode, is_frozen: Callable[[], bool]) -> None:
+        """Waits for the end of the call that may have more requests. The next call of a program looks like a further
+        request of this one, so all writes are served until the kernel's lock of the file has passed."""
+        passed = self._passed[inode.number] = notifier.lock_passed(ino)
+        version, end = inode.content_version, self._world.now() + CALL_PATIENCE
+        watch = _Watch(self._world, passed)
+        try:
+            while not await watch.completes(LOOK):
+                if inode.content_version != version:
+                    version, end = inode.content_version, self._world.now() + CALL_PATIENCE
+                if self._world.now() >= end or is_frozen() or _direct_path_waits(inode):
+                    return
+        finally:
+            if not passed.done():
+                passed.set_result(None)
+            del self._passed[inode.number]
+
+    def serves_call(self, inode: Inode) -> bool:
+        """Returns whether a hand-over must serve a direct write that arrives now."""
+        passed = self._passed.get(inode.number)
+        return inode.view.in_call and (passed is None or not passed.done())
+
+
+@final
+class _Watch:
+    """Waits for one future again and again, each time with a limit."""
+
+    def __init__(self, world: World, future: Any) -> None:
+        self._world: Final = world
+        self._future: Final = future
+        self._woken: Any = None
+        future.add_done_callback(self._wake)
+
+    async def completes(self, limit: Nanoseconds) -> bool:
+        if not self._future.done():
+            self._woken = self._world.future()
+            timer = self._world.call_at(self._world.now() + limit, self._wake)
+            try:
+                await self._woken
+            finally:
+                timer.cancel()
+        return bool(self._future.done())
+
+    def _wake(self, _future: object = None) -> None:
+        if self._woken is not None and not self._woken.done():
+            self._woken.set_result(None)
+
+
+def _direct_path_waits(inode: Inode) -> bool:
+    """Returns whether a write under a grant may wait for the glock, which no hand-over serves (ops/direct.py)."""
+    return not inode.paged_writers and any(each.state == EX and not each.flags & IO for each in inode.glock.queue)

@@ -1,0 +1,90 @@
+"""GFS-201 to GFS-203 on the real kernel: calls, flags and leases that no request shows."""
+
+import errno
+import fcntl
+import os
+import signal
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from itertools import product
+
+import pytest
+
+from corral.api.gfs import RWF_APPEND
+from tests.support.real.directio import MIB, PAGE, opened
+from tests.support.real.queuedio import by_io_uring, by_libaio
+
+pytestmark = [pytest.mark.fuse, pytest.mark.root, pytest.mark.slow]
+
+
+def on_both(mounted, name):
+    (mounted.mount(1) / name).touch()
+    return [mounted.mount(node) / name for node in (1, 2)]
+
+
+def append_until_accepted(submit, file, data):
+    """The io_uring of newer kernels repeats a direct write by itself."""
+    while (result := submit(file, data, 0, RWF_APPEND)) != len(data):
+        assert result == -errno.EAGAIN
+
+
+@pytest.mark.parametrize("submit", [by_libaio, by_io_uring])
+def test_an_asynchronous_append_replaces_nothing_and_a_write_at_its_offset_succeeds(mounted, submit):
+    for flag, length in product((0, os.O_DIRECT), (PAGE, 2 * MIB)):
+        here, there = on_both(mounted, f"{submit.__name__}-{flag}-{length}")
+        with opened(here, flag) as file, opened(there, os.O_APPEND) as other:
+            os.write(other, b"2" * 2 * length)
+            append_until_accepted(submit, file, b"1" * length)
+            os.write(other, b"2" * length)
+            if not os.path.exists("/proc/self/syscall"):  # A kernel in user mode shows no call.
+                os.fstat(file)
+            assert submit(file, b"p" * length, 3 * length, 0) == length
+        assert there.read_bytes()[::length] == b"221p", "GFS-202"
+
+
+@pytest.mark.parametrize("submit", [by_libaio, by_io_uring])
+def test_two_nodes_that_append_asynchronously_keep_all_records(mounted, submit):
+    def append(path, mark):
+        with opened(path, os.O_DIRECT) as file:
+            for _ in range(20):
+                append_until_accepted(submit, file, mark * PAGE)
+
+    paths = on_both(mounted, submit.__name__)
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(append, paths, (b"1", b"2")))
+    assert sorted(paths[0].read_bytes()[::PAGE]) == sorted(b"12" * 20), "GFS-202"
+
+
+@pytest.mark.parametrize(("buffers", "length", "count"), [(1, 2 * MIB, 4), (1000, 1, 60)])
+def test_appends_of_several_requests_stay_whole(mounted, buffers, length, count):
+    def append(path, mark):
+        with opened(path, os.O_APPEND) as file:
+            for _ in range(count):
+                assert os.writev(file, [mark * length] * buffers) == size
+
+    size, paths = buffers * length, on_both(mounted, f"records{buffers}")
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(append, paths * 2, (b"a", b"b", b"c", b"d")))
+    found = paths[0].read_bytes()
+    assert len(found) == 4 * count * size
+    assert all(found.count(found[at], at, at + size) == size for at in range(0, len(found), size)), "GFS-201"
+
+
+@pytest.mark.parametrize(
+    ("lease", "flags", "left"),
+    [
+        (fcntl.F_RDLCK, os.O_WRONLY, fcntl.F_UNLCK),
+        (fcntl.F_RDLCK, os.O_RDONLY, fcntl.F_RDLCK),
+        (fcntl.F_WRLCK, os.O_RDONLY, fcntl.F_RDLCK),
+        (fcntl.F_WRLCK, os.O_WRONLY, fcntl.F_UNLCK),
+    ],
+)
+def test_an_open_on_another_node_breaks_a_lease_as_one_on_this_node_does(mounted, lease, flags, left):
+    here, there = on_both(mounted, f"leased{lease}{flags}")
+    with ExitStack() as stack:
+        file = os.open(here, os.O_RDONLY)
+        stack.callback(os.close, file)
+        fcntl.fcntl(file, fcntl.F_SETSIG, signal.SIGURG)  # This signal is ignored.
+        fcntl.fcntl(file, fcntl.F_SETLEASE, lease)
+        os.close(os.open(there, flags | os.O_NOATIME))  # A new access time is a change.
+        assert fcntl.fcntl(file, fcntl.F_GETLEASE) == left, "GFS-203"

@@ -1,0 +1,80 @@
+"""Programs that rely on what no request shows: where a call ends (GFS-201), and who has a lease (GFS-203)."""
+
+import os
+
+from corral.base.time import MILLISECOND
+from tests.simulator.simulation import Simulation
+from tests.support.mounts.mounts import Application, MountCluster, shared
+from tests.support.nodes.nodes import Violation
+
+PIECE = 300  # The kernels of `calm_records` must divide writes after so many bytes.
+RECORD = 4 * PIECE
+
+
+class LongAppender(Application):
+    """Appends records without a pause between them, and reads the last ones."""
+
+    think_ns = 200 * MILLISECOND
+
+    def work(self):
+        return [self.append_some]
+
+    async def append_some(self) -> None:
+        if not self.kept:
+            self.kept[0] = await self.calls.open("/records", os.O_RDWR | os.O_CREAT | os.O_APPEND)
+        file, mark = self.kept[0], bytes([2 * self.number + len(self.suffix)])
+        for _ in range(3):
+            await self.calls.write(file, mark * RECORD)
+        first = max(0, (await self.calls.fstat(file)).size // RECORD - 8)
+        found = await self.calls.pread(file, 8 * RECORD, first * RECORD)
+        if any(len(set(found[at : at + RECORD])) > 1 for at in range(0, len(found), RECORD)):
+            raise Violation(f"GFS-201 {self.name} reads a record with the bytes of two programs")
+        self.done()
+
+
+class SecondAppender(LongAppender):
+    suffix = "b"
+
+
+class LeaseHolder(Application):
+    """Keeps what it has read for as long as it has its lease, as the client of a file server does."""
+
+    content: bytes | None = None
+
+    def work(self):
+        return [self.change] if self.number == 1 else [self.compare]
+
+    async def change(self) -> None:
+        file = await self.calls.open("/leased", os.O_WRONLY | os.O_CREAT)
+        await self.calls.pwrite(file, self.world.rng.randbytes(8), 0)
+        await self.calls.close(file)
+
+    async def compare(self) -> None:
+        if not self.kept:
+            self.kept[0] = await self.calls.open("/leased", os.O_RDONLY | os.O_CREAT)
+        file = self.kept[0]
+        if not self.calls.has_lease(file):
+            assert self.calls.take_read_lease(file)
+            self.content = None
+        found = await self.calls.pread(file, 8, 0)
+        if self.calls.has_lease(file) and self.content not in (None, found):
+            raise Violation(f"GFS-203 the file has changed under the lease of {self.name}")
+        self.content = found
+        self.done()
+
+
+class RecordCluster(MountCluster):
+    busy = 0.02
+    applications = (LongAppender, SecondAppender)
+
+
+class LeaseCluster(MountCluster):
+    applications = (LeaseHolder,)
+
+
+async def calm_records(sim: Simulation) -> dict[str, int]:
+    return await shared(sim, faults=False, quiet_seconds=0, kind=RecordCluster)
+
+
+async def calm_leases(sim: Simulation) -> dict[str, int]:
+    return await shared(sim, faults=False, quiet_seconds=0, kind=LeaseCluster)
