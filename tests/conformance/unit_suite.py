@@ -8,6 +8,7 @@ In a guest of the SAN for tests, it runs on two paths that have logged in with d
 import asyncio
 import sys
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
@@ -176,6 +177,17 @@ async def clear_removes_everything(a, b):
 async def commands_keep_their_order(a, b):
     await asyncio.gather(a.register(1), *(a.replace(key, key + 1) for key in range(1, 9)))
     assert (await b.read()).keys == (9,)
+
+
+@case
+async def a_reset_leaves_the_keys_and_the_reservation(a, b):
+    await a.register(A)
+    await a.reserve(A)
+    before = await a.read()
+    with suppress(Unsupported):
+        await a.reset()
+    assert await b.read() == before
+    assert (await a.write_is_refused(), await b.write_is_refused()) == (False, True)
 
 
 async def run_in_guest(paths):

@@ -210,6 +210,7 @@ BODIES: Final[Mapping[str, Body]] = {
     "nodes.confirmed": Body("nodes.pair:confirmed", 300, 5),
     "keys.locks": Body("nodes.keyed:locks", 300, 5),
     "keys.files": Body("nodes.keyed:shared", 300, 2),
+    "keys.aborts": Body("nodes.keyed:aborts", 300, 1),
     "keys.changes": Body("nodes.keyed_changes:grow_and_shrink", 300, 2),
     "nodes.provided": Body("nodes.provided:locks", 100, 5),
     "nodes.shutdowns": Body("nodes.shutdowns:all_hosts", 300, 5),

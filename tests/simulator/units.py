@@ -4,18 +4,21 @@ A command is an operation of its process, like a write. It waits in a silence, a
 killed. The writes of a machine use any of its working paths, as multipath does.
 
 An array can hold writes that it has accepted. It then behaves as LIO does: PREEMPT AND ABORT removes the key at once,
-and is answered when the held writes of the victim have landed.
+and is answered when the held writes of the victim have landed. The host may give the command up before that. The key is
+then gone, and the writes are still held.
 """
 
 import asyncio
 import errno
 from collections import defaultdict
 from collections.abc import Callable, Sequence
+from enum import Enum, auto
 from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, Any, Final, final
 
 from corral.base.reservations import Conflict, KeyList, Reservation, Unsupported
+from corral.base.time import SECOND
 from corral.base.world import World
 from tests.simulator.disk import DiskOperation, SimDevice
 from tests.simulator.faults import Scope
@@ -27,11 +30,23 @@ if TYPE_CHECKING:
     from tests.simulator.simulation import Simulation
 
 
+class Resets(Enum):
+    """The effect of a reset on the writes that an array holds."""
+
+    WAIT = auto()  # It is answered when all have landed, as on LIO.
+    ABORT = auto()  # They end without an effect, and their hosts send them again.
+    FAIL = auto()  # It has none, and fails.
+    NONE = auto()  # The unit has no such command, as with NVMe.
+
+
 @final
 class SimLun:
     """A device with reservations, which participants name by `number`. `dead` has the paths that fail. `hanging` has
     those on which commands wait. With `relogs`, a path gets another login at each boot. `held` has the machines whose
-    writes the array holds, each with the steps that follow when it continues."""
+    writes the array holds, each with these writes.
+
+    A host gives a command up when it has waited `patience_ns` for held writes. With `resends`, it then sends an abort
+    again, which meets a conflict. `reset_at` has the times at which resets have arrived."""
 
     def __init__(self, device: SimDevice, number: int, keys: Registrations, *, paths: int = 2) -> None:
         self.device: Final = device
@@ -39,10 +54,16 @@ class SimLun:
         self.name: Final = f"naa.{number:016x}"
         self.keys: Final = keys
         self.relogs = False
+        self.is_persistent = True  # as the unit reports it
         self.paths: defaultdict[str, list[str]] = defaultdict(lambda: [f"path{each}" for each in range(paths)])
         self.dead: set[tuple[str, str]] = set()
         self.hanging: dict[tuple[str, str], list[DiskOperation]] = {}
-        self.held: dict[str, list[Callable[[], None]]] = {}
+        self.held: dict[str, list[DiskOperation]] = {}
+        self.waiting: list[_Waiting] = []  # the commands that wait for held writes
+        self.patience_ns = 30 * SECOND
+        self.resends = False
+        self.resets = Resets.WAIT
+        self.reset_at: list[int] = []
         self._machines: dict[str, Machine] = {}
         device.admits, device.holds = self._admits, self._holds
 
@@ -59,15 +80,33 @@ class SimLun:
         return self.keys.admits(self.login(machine, self.device.rng.choice(working or paths)))
 
     def _holds(self, operation: DiskOperation) -> bool:
-        def land() -> None:
-            if operation in operation.process.operations:  # otherwise a power cut has decided its effect
-                operation.take_effect()
-                operation.complete(None)
+        writes = self.held.get(operation.process.machine.name)
+        if writes is not None:
+            writes.append(operation)
+        return writes is not None
 
-        steps = self.held.get(operation.process.machine.name)
-        if steps is not None:
-            steps.append(land)
-        return steps is not None
+    def release(self, machine: str) -> None:
+        for write in self.held.pop(machine, []):
+            if write in write.process.operations:  # otherwise a power cut has decided its effect
+                write.take_effect()
+                write.complete(None)
+        for command in list(self.waiting):
+            command.answer_if_done()
+
+    def reset(self, login: Login) -> list[DiskOperation]:
+        """Returns the writes for which the answer waits."""
+        self.reset_at.append(self.device.environment.scheduler.now)
+        if self.resets is Resets.FAIL:
+            raise OSError(errno.EIO, "the reset has failed")
+        if self.resets is Resets.ABORT:
+            for writes in self.held.values():
+                while writes:
+                    writes.pop(0).begin()
+        return [write for writes in self.held.values() for write in writes]
+
+    def preempt(self, login: Login, key: int, victim: int) -> list[DiskOperation]:
+        """Returns the writes for which the answer waits."""
+        return [write for machine in self.keys.preempt(login, key, victim) for write in self.held.get(machine, ())]
 
 
 class _Command(DiskOperation):
@@ -78,7 +117,7 @@ class _Command(DiskOperation):
         self._lun = lun
         self._path = process.machine.name, path
         self._effect = partial(effect, lun.login(*self._path))
-        self._conflict: Conflict | None = None
+        self._refusal: OSError | None = None
         self.result: Any = None
 
     def carry_out(self) -> None:
@@ -93,22 +132,39 @@ class _Command(DiskOperation):
     def take_effect(self) -> None:
         try:
             self.result = self._effect()
-        except Conflict as conflict:
-            self._conflict = conflict
+        except OSError as refusal:
+            self._refusal = refusal
 
     def complete(self, error: OSError | None) -> None:
-        self.device.environment.scheduler.after(self.latency(), super().complete, error or self._conflict)
+        self.device.environment.scheduler.after(self.latency(), super().complete, error or self._refusal)
 
 
-class _Abort(_Command):
-    """The result of its effect is the list of the machines that have lost a key."""
+class _Waiting(_Command):
+    """The result of its effect is a list of held writes. The command is answered when they have ended."""
 
     def complete(self, error: OSError | None) -> None:
-        for machine in self.result or ():
-            if steps := self._lun.held.get(machine):
-                steps.append(partial(self.complete, error))
-                return
-        super().complete(error)
+        if self.result:
+            self._lun.waiting.append(self)
+            self.device.environment.scheduler.after(self._lun.patience_ns, self._answer, self.failure())
+        else:
+            super().complete(error)
+
+    def failure(self) -> OSError:
+        return OSError(errno.EIO, "the host has given the command up")
+
+    def answer_if_done(self) -> None:
+        if not any(write in writes for writes in self._lun.held.values() for write in self.result):
+            self._answer(None)
+
+    def _answer(self, error: OSError | None) -> None:
+        if self in self._lun.waiting:
+            self._lun.waiting.remove(self)
+            super().complete(error)
+
+
+class _Abort(_Waiting):
+    def failure(self) -> OSError:
+        return Conflict(errno.EBADE, "reservation conflict") if self._lun.resends else super().failure()
 
 
 @final
@@ -150,7 +206,16 @@ class SimUnit:
         await self._send(path, partial(self._lun.keys.reserve, key=key))
 
     async def preempt(self, path: str, key: int, victim: int, reservation: Reservation) -> None:
-        await self._send(path, partial(self._lun.keys.preempt, key=key, victim=victim), _Abort)
+        await self._send(path, partial(self._lun.preempt, key=key, victim=victim), _Abort)
+
+    async def reset(self, path: str) -> None:
+        if self._lun.resets is Resets.NONE:
+            raise Unsupported(errno.EOPNOTSUPP, "it has no reset")
+        await self._send(path, self._lun.reset, _Waiting)
+
+    async def is_persistent(self, path: str) -> bool:
+        await self.read(path)
+        return self._lun.is_persistent
 
     async def clear(self, path: str, key: int) -> None:
         await self._send(path, partial(self._lun.keys.clear, key=key))
@@ -222,8 +287,7 @@ class HeldWrites:
         self.lun.held.setdefault(self.machine, [])
 
     def end(self, sim: "Simulation") -> None:
-        for step in self.lun.held.pop(self.machine, []):
-            step()
+        self.lun.release(self.machine)
 
 
 class LostKeys:

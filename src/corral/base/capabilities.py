@@ -70,6 +70,7 @@ class Capability(Enum):
     DROPPED_ZEROS = "0.5.0", "a live move keeps a preallocated qcow2 image thin", "its ioctl"
     SHUTDOWNS = "0.5.0", "a host that shuts down keeps its vote for the mounts of the others", "the field `is_leaving`"
     REPLICA_CHECKS = "0.5.0", "receivers check their points, and an old site is refused", "`State.cluster` is not None"
+    ABORT_DOUBTS = "0.6.0", "an unconfirmed abort is no fence", "`KeyQuestion.doubts` is not None"
 
     def __init__(self, since: str, brings: str, sign: str) -> None:
         self.since = since

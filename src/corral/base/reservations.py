@@ -72,6 +72,9 @@ class Unit(Protocol):
 
     async def read(self, path: str) -> KeyList: ...
 
+    async def is_persistent(self, path: str) -> bool:
+        """Returns whether the unit reports that it can keep its keys over a power loss."""
+
     async def register(self, path: str, key: int) -> None:
         """Gives the path this key, whichever key it had. This needs no permission, so it can undo a fence."""
 
@@ -84,6 +87,10 @@ class Unit(Protocol):
 
     async def preempt(self, path: str, key: int, victim: int, reservation: Reservation) -> None:
         """Removes the key `victim` from all paths of all hosts, and aborts the commands that they have under way."""
+
+    async def reset(self, path: str) -> None:
+        """Returns when the commands that any host has under way have ended, with or without an effect. Their kernels
+        repeat them. The keys and the reservation stay. Raises Unsupported if the unit has no such command."""
 
     async def clear(self, path: str, key: int) -> None:
         """Removes all keys and the reservation."""

@@ -131,6 +131,7 @@ class ReservationSettings(NamedTuple):
     disk: str
     reset: bool
     timeout_ns: Nanoseconds
+    device: str  # its name in the configuration
 
 
 class WatchdogSettings(NamedTuple):
@@ -175,7 +176,7 @@ class FenceConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_
             if device.agent == RESERVATIONS and self.users_of(device.name):
                 parameters = device.parameters
                 disk, reset = parameters.get("disk", ""), is_set(parameters, "reset")
-                return ReservationSettings(disk, reset, from_seconds(device.timeout))
+                return ReservationSettings(disk, reset, from_seconds(device.timeout), device.name)
         return None
 
     def watchdog_of(self, node: NodeId) -> WatchdogSettings | None:
@@ -387,7 +388,7 @@ def _check_reservations(config: FenceConfig, nodes: Collection[NodeId]) -> None:
     disk, reset = parameters.get("disk", ""), parameters.get("reset", "0")
     named = len(disk.encode()) <= limits.UNIT_NAME_MAX and not disk.startswith("/")
     _require(named, f"{where}.disk", "the identifier that `corral fence keys DEVICE` shows, not a path", disk)
-    _require(reset in ("0", "1"), f"{where}.reset", "true or false", reset)
+    _require(reset in ("0", "1"), f"{where}.reset", "1 or 0, or in a file true or false", reset)
     users = config.users_of(devices[0].name)
     for node in sorted(nodes) if users else ():
         key = f"nodes.{node}.methods"

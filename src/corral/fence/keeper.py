@@ -11,6 +11,9 @@ FENCE-15  A unit is *secured* in a view when a read in that view has shown a res
 FENCE-16  A unit is reserved only when every member that writes to it has its key.
 FENCE-23  A unit is not secured while a member's abort of a key that is no longer listed has no answer, unless the unit
           has confirmed another abort of that key. Until then the unit may hold writes of the victim.
+FENCE-35  A unit is not secured while a member knows of an unconfirmed abort of a key that is no longer listed. That
+          *doubt* (doubts.py) ends with a confirmed abort of the key, a later reset of the unit, another fence method or
+          an operator's confirmation. On a unit without resets it ends `recover` after the abort was given up.
 """
 
 from collections import Counter
@@ -23,9 +26,10 @@ from typing import Final, NamedTuple, Protocol, final
 from corral.base.errors import FenceError
 from corral.base.ids import NodeId, NodeIncarnation, ViewId
 from corral.base.reservations import Conflict, KeyList, Reservation, Unsupported
-from corral.base.time import Instant, Nanoseconds
+from corral.base.time import Instant, Nanoseconds, to_seconds
 from corral.base.view import View
 from corral.base.world import always
+from corral.fence.doubts import Doubt, Doubts, ResetTurns
 from corral.fence.key import Key
 
 
@@ -48,6 +52,9 @@ class KeyedDisk(Protocol):
 
     async def preempt(self, path: str, key: int, victim: int, reservation: Reservation) -> None: ...
 
+    async def reset(self, path: str, succeeded: Callable[[], None]) -> None:
+        """Calls `succeeded` when the reset has succeeded, also if that is after the time limit."""
+
 
 class Standing(NamedTuple):
     """The state of this node in the cluster."""
@@ -64,12 +71,14 @@ class Aborts(NamedTuple):
 
     under_way: tuple[int, ...] = ()  # The command has not returned, even if its time limit has passed.
     confirmed: tuple[int, ...] = ()  # The command has succeeded, and the key has not been registered again.
+    reset_age_ns: Nanoseconds | None = None  # This is its `ResetTurns.age`, or None if it cannot reset the unit.
 
 
 class KeyChange(Enum):
     REGISTERED = auto()
     RESERVED = auto()
     REMOVED = auto()
+    RESET = auto()  # a reset of the unit has ended the writes under a removed key
     LOST = auto()  # the unit has lost the key of this node and its reservation
     TAKEN = auto()  # the key of this member was removed while it had writers, which must end
     FENCED = auto()  # nodes that have continued without this one have removed its key
@@ -95,8 +104,8 @@ class KeeperSite(Protocol):
         answers that it is in the same view."""
 
     async def aborts(self, view: View) -> Mapping[NodeId, Aborts]:
-        """Returns the aborts of all members, this node included, as they are after the call. Raises FenceError unless
-        every member answers."""
+        """Exchanges the doubts with all members. Returns their aborts, this node included, as they are after the call.
+        Raises FenceError unless every member answers."""
 
     def report(self, change: KeyChange, key: int) -> None: ...
 
@@ -116,10 +125,23 @@ class Keeper:
     If the newest read has shown the unit as secured, `secured` has the view and the start time of that read. While
     `ready` is set, the node may have new writers. `barred` has the members that have asked to be cut off. `aborted`
     counts, by node, the removals of its keys that the unit has confirmed to this keeper. `foreign` has the keys of
-    other clusters and programs.
+    other clusters and programs. `doubts` is given if the node has known of the unit before.
     """
 
-    def __init__(self, me: NodeIncarnation, tag: int, disk: KeyedDisk, site: KeeperSite, retry_ns: Nanoseconds) -> None:
+    def __init__(
+        self,
+        me: NodeIncarnation,
+        tag: int,
+        disk: KeyedDisk,
+        site: KeeperSite,
+        recover_ns: Nanoseconds,
+        doubts: Doubts | None = None,
+    ) -> None:
+        self.doubts: Final = doubts or Doubts()
+        self._turns: Final = ResetTurns()
+        self._read_at: Instant | None = None  # The newest look that could reset the unit has read it at this time.
+        self._reset_error: OSError | None = None  # of the newest reset, until the unit is secured
+        self._given_up_at: dict[Doubt, Instant] = {}  # when this keeper has first found no member waiting for the abort
         self.me: Final = me
         self.tag: Final = tag
         self.disk: Final = disk
@@ -141,7 +163,7 @@ class Keeper:
         self._had_key = False
         self._lost = False
         self._refused = False
-        self.retry_ns = retry_ns
+        self.recover_ns = recover_ns
         self._failed: dict[str, tuple[Instant, str]] = {}  # the time of the next registration and the error, by path
         self._having: set[str] = set()  # the paths that had the key when they were tested
         self._count = 0  # The key had this many registrations when the paths were tested.
@@ -157,6 +179,12 @@ class Keeper:
         """The paths that had this node's key when they were tested last."""
         return sorted(self._having)
 
+    @property
+    def reset_age_ns(self) -> Nanoseconds | None:
+        """Returns the value for `Aborts`. A node that cannot read the unit leaves the resets to the others."""
+        now = self.site.now()
+        return None if self._read_at is None or now - self._read_at > self.recover_ns else self._turns.age(now)
+
     def give_up_key(self) -> None:
         """Notes that this node changes its key itself, so that the loss is not taken for a fence."""
         self.ready = self._had_key = False
@@ -170,6 +198,7 @@ class Keeper:
         view = standing.view
         if view is None or view != before:
             return view is not None
+        self._read_at = self.site.now()
         if self._read_in != view.id:
             self._read_in, self._old_keys = view.id, self._newest_keys
         self._newest_keys = keys.keys
@@ -238,6 +267,7 @@ class Keeper:
             return False
         if any(self._is_late(key, view) for key in strangers):
             await self.site.consult(view)  # The key may belong to a newer view, which has left this node out.
+        await self._announce(strangers, view)
         if await self.remove(self.confirmed, strangers, keys.reservation, lambda: self.site.standing().view == view):
             return True
         self._refused |= await self.disk.read() == keys
@@ -250,18 +280,71 @@ class Keeper:
         is_old = any(key._replace(confirmed=each).number in self._old_keys for each in (False, True))
         return key.tag == self.tag and not is_old and not is_of_member(number, self.tag, view)
 
+    async def _announce(self, victims: Iterable[int], view: View) -> None:
+        """Returns when all members know that these keys are about to be aborted (FENCE-36). Raises FenceError."""
+        self.doubts.begin(self.me, victims)
+        await self.site.aborts(view)
+
     async def _check_aborts(self, keys: KeyList, view: View) -> None:
-        """Raises FenceError if a key may be missing from `keys` because of an abort that has not ended (FENCE-23). The
-        members are asked after the read, so their answers cover every command that the read has seen at work."""
+        """Raises FenceError if a key may be missing from `keys` because of an abort that has not ended (FENCE-23), or
+        that was not confirmed (FENCE-35). The members are asked after the read, so their answers cover every command
+        that the read has seen at work."""
+
+        def is_missing(key: int) -> bool:
+            return key not in keys.keys and not is_of_member(key, self.tag, view)
+
         aborts = await self.site.aborts(view)
-        harmless = {*keys.keys, *(key for each in aborts.values() for key in each.confirmed)}
+        confirmed = {key for each in aborts.values() for key in each.confirmed}
+        self.doubts.end(self.doubts.open(lambda key: is_missing(key) and key in confirmed))
         for node, each in sorted(aborts.items()):
             for victim in each.under_way:
-                if victim not in harmless and not is_of_member(victim, self.tag, view):
-                    raise FenceError(
-                        f"disk {self.disk.name} has not confirmed to node {node} that the writes under the removed key "
-                        f"{victim:#x} have ended: check the array, and the paths of node {node} to it"
-                    )
+                if is_missing(victim) and victim not in confirmed:
+                    raise FenceError(self.unanswered(node, victim))
+        if doubts := self.doubts.open(is_missing):
+            await self._resolve(doubts, aborts)
+        if doubts := self.doubts.open(is_missing):
+            raise FenceError(self._why_in_doubt(doubts[0].victim))
+        self._reset_error, self._given_up_at = None, {}
+
+    async def _resolve(self, doubts: list[Doubt], aborts: Mapping[NodeId, Aborts]) -> None:
+        """Takes one step to end these doubts, whose keys a read has shown as missing. The unit has refused the new
+        writes of these keys since, so a reset ends all that are left."""
+        paths, now = await self.disk.paths(), self.site.now()
+        self._given_up_at = {doubt: self._given_up_at.get(doubt, now) for doubt in doubts}
+        ages = {node: each.reset_age_ns for node, each in aborts.items() if each.reset_age_ns is not None}
+        ages.pop(self.me.node, None)
+        if isinstance(self._reset_error, Unsupported):
+            self.doubts.end(doubt for doubt, since in self._given_up_at.items() if now - since >= self.recover_ns)
+        elif paths and self._turns.take(now, self.me.node, ages, self.recover_ns):
+            try:
+                await self.disk.reset(paths[(self._turns.count - 1) % len(paths)], partial(self._was_reset, doubts))
+            except OSError as error:
+                self._reset_error = error
+
+    def _was_reset(self, doubts: list[Doubt]) -> None:
+        self.doubts.end(doubts)
+        self.site.report(KeyChange.RESET, doubts[0].victim)
+
+    def unanswered(self, sender: NodeId, victim: int) -> str:
+        """Returns the sentence for an abort that has not returned."""
+        return (
+            f"disk {self.disk.name} has not confirmed to node {sender} that the writes under the removed key "
+            f"{victim:#x} have ended: check the array, and the paths of node {sender} to it"
+        )
+
+    def unconfirmed(self, victim: int) -> str:
+        """Returns the clause for an abort that is in doubt."""
+        key = Key.decode(victim)
+        owner = f"node {key.node}" if key.tag == self.tag else f"the key {victim:#x}"
+        return f"disk {self.disk.name} has not confirmed the abort of the writes of {owner}"
+
+    def _why_in_doubt(self, victim: int) -> str:
+        key, cause, error = Key.decode(victim), self.unconfirmed(victim), self._reset_error
+        node = key.node if key.tag == self.tag else "NODE"
+        if isinstance(error, Unsupported):
+            return f"{cause}, and has no reset, so they get {to_seconds(self.recover_ns):g} s to end: check the array"
+        reset = "or a reset" if error is None else f"or a reset ({error.strerror})"
+        return f"{cause}, {reset}: check the array; if it certainly holds no such write: `corral fence ack {node}`"
 
     def _strangers(self, keys: KeyList, view: View, unclean: Collection[NodeIncarnation]) -> list[int]:
         """Returns the keys that must be removed. The keys of a member's earlier incarnations stay if it has joined
@@ -291,7 +374,8 @@ class Keeper:
         self, key: int, victims: Iterable[int], reservation: Reservation, wanted: Callable[[], bool] = always
     ) -> bool:
         """Removes the keys `victims`, and returns whether a command has succeeded. Only the next read proves the
-        removal. `wanted` is called before each command."""
+        removal. `wanted` is called before each command. A conflict ends no doubt, because the kernel may have sent the
+        command twice."""
 
         async def preempt(victim: int, path: str) -> None:
             if not wanted():
@@ -300,7 +384,9 @@ class Keeper:
 
         removed = False
         for victim in victims:
+            doubts = self.doubts.open(victim.__eq__)
             if await self.on_any_path(partial(preempt, victim)):
+                self.doubts.end(doubts)
                 self.site.report(KeyChange.REMOVED, victim)
                 if (decoded := Key.decode(victim)).tag == self.tag:
                     self.aborted[decoded.node] += 1
@@ -400,7 +486,7 @@ class Keeper:
                 except OSError as error:
                     cause = f"the key of this node cannot be registered on path {path} of disk {self.disk.name}"
                     step = "check the path, and how many registrations the array allows"
-                    self._failed[path] = self.site.now() + self.retry_ns, f"{cause} ({error.strerror}): {step}"
+                    self._failed[path] = self.site.now() + self.recover_ns, f"{cause} ({error.strerror}): {step}"
         finally:
             self.registered_at = self.site.now()
 

@@ -394,6 +394,7 @@ class KeyChanged(LogEvent, frozen=True, tag="node.key"):
             "registered": f"this node has registered its key {self.key} on disk {self.disk}",
             "reserved": f"this node has reserved disk {self.disk} for the hosts with a key",
             "removed": f"this node has removed {removed} from disk {self.disk}",
+            "reset": f"this node has reset disk {self.disk}, because the removal of {removed} was not confirmed",
             "lost": f"disk {self.disk} has lost its keys and its reservation: the members register again",
             "taken": f"the key of this node was removed from disk {self.disk}",
             "fenced": f"this node was fenced: its key was removed from disk {self.disk}",

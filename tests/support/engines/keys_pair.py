@@ -113,6 +113,9 @@ class Host:
         assert not self.together or not Key.decode(victim).belongs_to(TAG, self.view.members[2 - self.node]), "SIM-14"
         await self._command(path, partial(self.array.preempt, key=key, victim=victim))
 
+    async def reset(self, path, succeeded):
+        await self._command(path, lambda login: succeeded())
+
     async def reserve(self, path, key):
         view, losses = self.view, self.losses
 
@@ -157,7 +160,7 @@ class Host:
         return await Pending(answer)
 
     async def aborts(self, view):
-        """This array holds no write that it has accepted, so no abort has to be awaited."""
+        """This array holds no write that it has accepted, so the other node need not know of an abort."""
         return {}
 
     def report(self, change, key):

@@ -2,10 +2,13 @@
 
     make sim BODY=keys.files SEED=n      two or three nodes with a filesystem
     make sim BODY=keys.locks SEED=n      two nodes with locks
+    make sim BODY=keys.aborts SEED=n     as keys.files, and the array always holds writes
 
 Besides the usual faults, the disk is silent, paths fail and appear, and the array loses its keys or holds writes.
 No machine is switched off by a fence, so a write of a fenced node is stopped only by its key (SIM-3).
 """
+
+from itertools import pairwise
 
 import msgspec
 
@@ -18,7 +21,7 @@ from tests.simulator import faults
 from tests.simulator.disk import Outage
 from tests.simulator.faults import DiskOutage, Halt, Partition, Scope, Timed, draw_plan, inject
 from tests.simulator.registrations import Registrations
-from tests.simulator.units import HeldWrites, LostKeys, PathFault, SimLun, SimUnits
+from tests.simulator.units import HeldWrites, LostKeys, PathFault, Resets, SimLun, SimUnits
 from tests.support.mounts import files
 from tests.support.mounts.files import DEVICE, SIZE, FileCluster
 from tests.support.nodes import nodes
@@ -97,9 +100,15 @@ async def started(sim, count, kind=KeyedFiles, **lun):
 
 
 def held_writes(rng, lun, machines):
-    """The array holds the writes of one machine while that is cut off. The other nodes do not fail in such a run,
-    because an abort is forgotten with the node that has sent it."""
+    """The array holds the writes of one machine while that is cut off, and the others give their aborts up. Of three
+    nodes a second one may fail meanwhile. The third one does not, because only it then knows of the abort."""
     machine, plan = rng.choice(machines), []
+    lun.patience_ns, lun.resends = rng.randrange(SECOND // 2, 8 * SECOND), rng.random() < 0.3
+    lun.resets = rng.choice((Resets.WAIT, Resets.WAIT, Resets.ABORT, Resets.FAIL))
+    if len(machines) > 2 and rng.random() < 0.6:
+        second = Scope([rng.choice([other for other in machines if other != machine])], ("corrald",))
+        kinds = (faults.Kill, faults.PowerCut)
+        plan += draw_plan(rng, second, duration_ns=15 * SECOND, count=1, kinds=kinds)
     for begin in range(0, FAULT_SECONDS * SECOND, 25 * SECOND):
         cut = Partition([machine], [other for other in machines if other != machine], one_way=False)
         plan.append(Timed(begin, begin + rng.randrange(3 * SECOND, 20 * SECOND), HeldWrites(lun, machine)))
@@ -136,12 +145,14 @@ def plan_for(cluster):
     return plan
 
 
-async def under_faults(cluster):
-    sim, plan = cluster.sim, plan_for(cluster)
+async def under_faults(cluster, plan):
+    sim = cluster.sim
     hurting = sim.loop.create_task(inject(sim, plan))
     while not hurting.done():
         await cluster.keep_running(sim.now + SECOND)
     await hurting
+    if cluster.lun.resets is Resets.FAIL:
+        cluster.lun.resets = Resets.WAIT
     calm, machines = sim.now, [f"n{number}" for number in cluster.numbers]
 
     def works():
@@ -156,16 +167,28 @@ async def under_faults(cluster):
     return len(plan)
 
 
+def assert_resets_are_apart(lun):
+    """The commands take different times to the array."""
+    gaps = [later - earlier for earlier, later in pairwise(lun.reset_at)]
+    if min(gaps, default=nodes.RECOVER) < nodes.RECOVER * 9 // 10:
+        raise Violation(f"FENCE-37 the unit was reset at {lun.reset_at}")
+
+
 async def locks(sim):
     cluster = await started(sim, 2, KeyedLocks)
-    count = await under_faults(cluster)
+    count = await under_faults(cluster, plan_for(cluster))
     return {"operations": cluster.oracle.operations, "faults": count}
 
 
-async def shared(sim):
+async def shared(sim, plan_of=plan_for):
     cluster = await started(sim, sim.rng.choice((2, 3)))
-    count = await under_faults(cluster)
+    count = await under_faults(cluster, plan_of(cluster))
+    assert_resets_are_apart(cluster.lun)
     world = await files.blackout(sim)
     cluster.lun.keys.lose()  # so that the administrator can write
     await files.final_check(sim, world, cluster.acknowledged)
     return {"operations": cluster.acknowledged.operations, "faults": count}
+
+
+async def aborts(sim):
+    return await shared(sim, lambda cluster: held_writes(sim.rng, cluster.lun, [f"n{n}" for n in cluster.numbers]))

@@ -6,6 +6,7 @@ import msgspec
 
 from corral.base.reservations import Conflict
 from corral.base.time import SECOND
+from corral.config.edits import assigned
 from corral.fence.key import Key
 from corral.node.fencing.keys.watch import DOUBT_NS
 from tests.simulator.disk import DiskWrite, Outage
@@ -319,9 +320,11 @@ async def a_member_that_does_not_name_its_aborts_is_reported(sim):
     rounds = cluster.node(2).parts.keys.rounds
     transmit, rounds._transmit = rounds._transmit, lambda peer, payload: None
     cut(cluster, "n3")
-    await run_for(cluster, 10)
-    assert not cluster.node(1).active
+    await run_for(cluster, 5)
     assert "node 2 has not answered yet" in cluster.node(1).parts.fencing.watch.problems[0]
+    await run_for(cluster, 5)
+    assert not cluster.node(1).active
+    assert cluster.owners() == ALL, "no key is removed before all members know of it"
     rounds._transmit = transmit
     await run_for(cluster, 6)
     assert works(cluster, 1, 2)
@@ -345,6 +348,20 @@ async def only_a_fenced_node_resets(sim):
     cut(cluster, "n3")
     await run_for(cluster, 20)
     assert [name for name in ALL if sim.machines[name].boot_id != boots[name]] == ["n3"]
+
+
+async def a_disk_that_forgets_its_keys_needs_the_reset(sim):
+    sim.disk(DEVICE, SIZE)
+    lun = make_lun(sim)
+    lun.is_persistent = False
+    cluster = KeyedLocks(sim, 3, luns=[lun])
+    await run_for(cluster, 8)
+    problems = cluster.node(1).parts.fencing.watch.agent_problems
+    setting = "fence.devices.disk.parameters.reset"
+    assert f"`corral config set {setting}=1`" in "".join(problems), "FENCE-38"
+    keys = cluster.node(1).parts.keys
+    keys.configure(assigned(cluster.config, [(setting, "1")]).fence.reservations)
+    assert not keys.problems()
 
 
 # --- two nodes -----------------------------------------------------------------------------------------------------
@@ -462,6 +479,7 @@ STORIES = (
     an_earlier_abort_proves_nothing_about_a_new_registration,
     a_member_that_does_not_name_its_aborts_is_reported,
     only_a_fenced_node_resets,
+    a_disk_that_forgets_its_keys_needs_the_reset,
     one_side_of_a_cut_continues,
     the_node_with_a_delay_wins,
     the_winner_waits_for_its_abort,

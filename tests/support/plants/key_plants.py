@@ -5,11 +5,13 @@ from typing import NamedTuple
 
 from corral.cman.member import LocalMember
 from corral.fence import race
+from corral.fence.doubts import Doubts, ResetTurns
 from corral.fence.keeper import Keeper
 from corral.fence.key import Key
 from corral.node.fencing.keys.aborts import AbortRecord
 from corral.node.fencing.keys.service import KeyService
-from tests.support.nodes import keyed_stories
+from corral.node.fencing.keys.watch import UnitWatch
+from tests.support.nodes import abort_stories, keyed_stories
 
 
 def registers_beside_writes(patch):
@@ -128,6 +130,31 @@ def a_confirmation_lasts_for_ever(patch):
     patch.setattr(AbortRecord, "forget", lambda self, is_back: None)
 
 
+def an_abort_that_was_given_up_is_forgotten(patch):
+    patch.setattr(Doubts, "begin", lambda self, me, victims: None)
+
+
+def an_abort_is_sent_unannounced(patch):
+    """The members learn of an abort only in the next key round."""
+
+    async def announce(self, victims, view):
+        self.doubts.begin(self.me, victims)
+
+    patch.setattr(Keeper, "_announce", announce)
+
+
+def each_member_resets_by_its_own_clock(patch):
+    right = ResetTurns.take
+    patch.setattr(ResetTurns, "take", lambda self, now, me, ages, apart_ns: right(self, now, me, {}, apart_ns))
+
+
+def every_unit_keeps_its_keys(patch):
+    async def examine(self, paths):
+        self.is_persistent = True
+
+    patch.setattr(UnitWatch, "_examine", examine)
+
+
 class Plant(NamedTuple):
     """`seed`: the first that showed it, tried before the others."""
 
@@ -154,4 +181,8 @@ NODE_PLANTS = (  # each with the story in which a late write must land, or a fen
     (a_missing_key_is_a_fence, keyed_stories.the_winner_waits_for_its_abort),
     (only_own_aborts_are_awaited, keyed_stories.a_replay_waits_for_the_abort_of_another_member),
     (a_confirmation_lasts_for_ever, keyed_stories.an_earlier_abort_proves_nothing_about_a_new_registration),
+    (an_abort_that_was_given_up_is_forgotten, abort_stories.the_winner_waits_after_it_has_given_its_abort_up),
+    (an_abort_is_sent_unannounced, abort_stories.a_doubt_outlives_its_sender),
+    (each_member_resets_by_its_own_clock, abort_stories.an_abort_that_was_given_up_is_no_fence),
+    (every_unit_keeps_its_keys, keyed_stories.a_disk_that_forgets_its_keys_needs_the_reset),
 )

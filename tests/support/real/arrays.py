@@ -262,7 +262,7 @@ class Path:
         if request == NVME_ADMIN:
             assert (opcode, dword10, size) == (6, 0, 4096)
             bits = 0 if "reservations" in lun.lacks else 0x1F if "all registrants" in lun.lacks else 0x7F
-            put(address, bytes(31) + bytes([bits]))
+            put(address, bytes(31) + bytes([bits & 0x7E if "aptpl" in lun.lacks else bits]))
         elif "reservations" in lun.lacks:
             return 0x4001
         elif opcode == 0x0E:

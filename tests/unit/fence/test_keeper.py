@@ -88,12 +88,21 @@ def test_such_a_key_also_stays_if_the_first_read_of_the_view_shows_it(has_read_b
 
 
 def test_the_key_of_a_victim_goes_also_if_it_was_confirmed_meanwhile():
-    unit = Unheard(key(3, confirmed=False), answers=False)
+    unit = Unheard(key(3, confirmed=False), answers=True)
     unit.sweeps = False
     unit.look()
     unit.keys, unit.sweeps, unit.epoch = {key(1), key(2), key(3)}, True, 4
     unit.look()
     assert unit.keys == {key(1), key(2)}
+
+
+def test_no_key_is_removed_before_the_members_know_of_it():
+    unit = Unheard(key(3), answers=False)
+    unit.sweeps = False
+    unit.look()
+    unit.sweeps, unit.epoch = True, 4
+    unit.look()
+    assert key(3) in unit.keys, "FENCE-36"
 
 
 def test_a_foreign_key_does_not_hold_up_a_member_that_asks_to_be_cut_off():

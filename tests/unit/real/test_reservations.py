@@ -58,6 +58,28 @@ def test_an_abort_ends_the_writes_of_its_victim_and_only_lio_is_reset(tmp_path, 
     assert on_unit(tmp_path, Lun(is_lio=is_lio), abort_beside_held_writes, modern=modern) == left
 
 
+@kernels
+def test_a_reset_ends_the_writes_of_all_hosts(tmp_path, modern):
+    async def body(unit, path, disk):
+        disk.lun.held = ["victim", "third"]
+        await unit.reset(path)
+        return disk.lun.held
+
+    assert on_unit(tmp_path, Lun(is_lio=False), body, modern=modern) == []
+
+
+def test_a_namespace_has_no_reset(tmp_path):
+    with pytest.raises(Unsupported, match="no reset"):
+        on_unit(tmp_path, Lun(nvme=True), lambda unit, path, disk: unit.reset(path))
+
+
+@protocols
+@pytest.mark.parametrize("lacks", [[], ["aptpl"]])
+def test_a_unit_reports_whether_it_keeps_its_keys(tmp_path, nvme, lacks):
+    lun = Lun(nvme=nvme, lacks=lacks)
+    assert on_unit(tmp_path, lun, lambda unit, path, disk: unit.is_persistent(path)) == (not lacks)
+
+
 def test_an_abort_is_not_confirmed_if_the_reset_fails(tmp_path):
     def fail_reset(request):
         if request == arrays.SG_SCSI_RESET:

@@ -6,8 +6,10 @@ from collections.abc import Callable, Collection, Mapping
 from typing import Any, Final, NamedTuple, Protocol, final
 
 from corral.api.fence import (
+    AGENT,
     ANY_INCARNATION,
     HOW_NAMES,
+    KEYED,
     POWERED,
     PROOF_NAMES,
     FenceDeferred,
@@ -141,6 +143,7 @@ class Fencing:
         self._names = names
         self._event_log = event_log
         self._worked_on: frozenset[NodeId] = frozenset()  # as last reported to `keep_out`
+        self._begun: set[NodeIncarnation] = set()  # the victims of this incarnation's attempts, until they are fenced
         self._last_refusal = ""
         self._closed = False
         self._known: Final = KnownMembers()
@@ -377,7 +380,18 @@ class Fencing:
         ]
 
     def acknowledge(self, victim: NodeId, operator: str) -> None:
-        self._ask(ManualAck(NodeIncarnation(victim, ANY_INCARNATION), operator, self._world.wall_seconds()))
+        """A disk can also wait for the abort of a node that was fenced on another disk, or that has joined again."""
+        view = self._host.view()
+        is_decided_here = victim in self._config.nodes and view is not None and view.quorate
+        had_doubts = is_decided_here and self._key_service is not None and self._key_service.end_doubts(victim)
+        if had_doubts:
+            text = f"the unconfirmed abort of the writes of node {self._label(victim)} counts as complete: {operator}"
+            self._event_log.add(log.Note("fence", text))
+        try:
+            self._ask(ManualAck(NodeIncarnation(victim, ANY_INCARNATION), operator, self._world.wall_seconds()))
+        except ClusterError:
+            if not had_doubts:
+                raise
 
     def fence(self, victim: NodeId, reason: str) -> None:
         if victim in self._host.witnesses():
@@ -400,6 +414,14 @@ class Fencing:
         view = self._host.view()
         return view is None or victim not in view.members
 
+    def _end_doubts(self, event: NodeFenced) -> None:
+        """Lets a fence by another method stand for an unconfirmed abort (FENCE-35). Only the fencer does this, because
+        the fact that another member sends may be older than the abort."""
+        is_own = event.victim in self._begun and (event.how, event.by) == (AGENT, self._me.node)
+        self._begun.discard(event.victim)
+        if is_own and event.proof != KEYED and self._key_service is not None:
+            self._key_service.end_doubts(event.victim.node)
+
     def _emitted(self, event: object) -> None:
         self._report_fencing()
         if isinstance(event, RunAttempt | CancelAttempt):
@@ -412,8 +434,10 @@ class Fencing:
             self._event_log.add(
                 log.FencingDone(*event.victim, how, proof, event.method, event.agent, event.by, event.text)
             )
+            self._end_doubts(event)
             self._host.cut_off(event.victim, event.proof == POWERED)
         elif isinstance(event, FenceStarted):
+            self._begun.add(event.victim)
             self._event_log.add(log.FencingBegun(event.victim.node, event.method))
         elif isinstance(event, FenceFailed):
             self.failures += 1

@@ -8,6 +8,7 @@ from tests.sim.replay import run_seeds
 from tests.simulator import harness
 from tests.simulator.disk import Outage
 from tests.simulator.units import SimUnit
+from tests.support.nodes import abort_stories
 from tests.support.nodes.keyed import KeyedLocks, started
 from tests.support.nodes.keyed_stories import STORIES, queue_writes, run_for
 from tests.support.plants.key_plants import NODE_PLANTS
@@ -15,13 +16,13 @@ from tests.support.plants.key_plants import NODE_PLANTS
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.parametrize("body", ["keys.locks", "keys.files"])
+@pytest.mark.parametrize("body", ["keys.locks", "keys.files", "keys.aborts"])
 def test_under_faults(body):
     for run in run_seeds(body, count=1):
         assert run.operations > 100
 
 
-@pytest.mark.parametrize("story", STORIES)
+@pytest.mark.parametrize("story", STORIES + abort_stories.STORIES)
 def test_story(story):
     harness.run(1, story)
 
@@ -76,5 +77,5 @@ def test_a_missing_key_cuts_no_mount_off_while_the_abort_has_no_answer(monkeypat
 @pytest.mark.parametrize(("plant", "story"), NODE_PLANTS)
 def test_a_planted_bug_is_caught(plant, story, monkeypatch):
     plant(monkeypatch)
-    with pytest.raises(harness.Failed, match=r"SIM-3|GFS-72|FENCE-32"):  # GFS-72 finds a late write in the journal.
+    with pytest.raises(harness.Failed, match=r"SIM-3|GFS-72|FENCE-3[278]"):  # GFS-72 finds a late write in the journal.
         harness.run(1, story)

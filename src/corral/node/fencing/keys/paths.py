@@ -99,6 +99,13 @@ class PathCommands:
             path, self._unit.preempt(path, key, victim, reservation), partial(self._record.follow, victim)
         )
 
+    async def reset(self, path: str, succeeded: Callable[[], None]) -> None:
+        def returned(task: "asyncio.Task[None]") -> None:
+            if not task.cancelled() and task.exception() is None:
+                succeeded()
+
+        await self._limited(path, self._unit.reset(path), lambda task: task.add_done_callback(returned))
+
     async def _limited(
         self, path: str, command: Coroutine[Any, Any, T], begun: Callable[["asyncio.Task[T]"], None] = lambda task: None
     ) -> T:

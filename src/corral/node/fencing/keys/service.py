@@ -18,7 +18,7 @@ from corral.base.view import View
 from corral.base.world import World
 from corral.cman.timing import Timing
 from corral.config.fence import ReservationSettings
-from corral.fence.keeper import Aborts, KeyChange, Standing
+from corral.fence.keeper import Aborts, KeyChange, Standing, is_of_member
 from corral.fence.key import Key
 from corral.ipc import log
 from corral.ipc.condition import Removal
@@ -27,7 +27,7 @@ from corral.node.fencing.keys.rounds import KeyRounds
 from corral.node.fencing.keys.site import UnitSite
 from corral.node.fencing.keys.table import UnitTable
 from corral.node.fencing.keys.watch import UnitWatch
-from corral.node.fencing.keys.wire import KeyAnswer, KeyQuestion
+from corral.node.fencing.keys.wire import ABORTS_MAX, KeyAnswer, KeyQuestion
 from corral.node.supervision.participants import Local
 from corral.node.supervision.supervisor import Supervisor
 from corral.node.supervision.writers import Writers
@@ -77,7 +77,10 @@ class KeyService:
         self.settings: ReservationSettings | None = None
         self._writers: Final = Writers(world, timing)
         self.rounds: Final = KeyRounds(
-            world, lambda peer, payload: node.transmit(peer, PORT_KEYS, payload), self._answer
+            world,
+            lambda peer, payload: node.transmit(peer, PORT_KEYS, payload),
+            self._answer,
+            lambda unit: unit in self.table.watches,
         )
         self._world = world
         self._me = me
@@ -119,7 +122,8 @@ class KeyService:
 
     def _make_watch(self, unit: Unit, looked: Callable[[], None]) -> UnitWatch:
         site = UnitSite(self, unit.name, self._writers, self._node.left_behind)
-        return UnitWatch(self._world, self._me, self._tag, unit, site, self._timing, looked)
+        doubts = self.rounds.doubts_about(unit.name)
+        return UnitWatch(self._world, self._me, self._tag, unit, site, doubts, self._timing, looked)
 
     async def leave(self, races: Callable[[], set[str]]) -> bool:
         """Prepares a clean leave, after all writers are gone. This node gives up the right to win a race on the units
@@ -185,15 +189,17 @@ class KeyService:
         answers = await self.rounds.ask(others, view.id, unit, self._timing.detect_ns, cut_off=False)
         if missing := [member.node for member in others if member not in answers]:
             raise FenceError(
-                f"node {missing[0]} has not answered yet whether it is still removing a key from disk {unit}: check "
-                "its corrald and the network"
+                f"node {missing[0]} has not answered yet about the removal of keys from disk {unit}: check its "
+                "corrald and the network"
             )
-        aborts = {member.node: Aborts(answer.aborting, answer.aborted) for member, answer in answers.items()}
+        aborts = {
+            member.node: Aborts(each.aborting, each.aborted, each.reset_age_ns) for member, each in answers.items()
+        }
         return aborts | {self._me.node: self._own_aborts(unit)}
 
     def _own_aborts(self, unit: str) -> Aborts:
         watch = self.table.watches.get(unit)
-        return Aborts() if watch is None else watch.record.aborts
+        return Aborts() if watch is None else watch.record.aborts._replace(reset_age_ns=watch.keeper.reset_age_ns)
 
     def _others(self, view: View) -> list[NodeIncarnation]:
         return [member for member in view.members if member != self._me and member.node in self._node.keeping()]
@@ -230,7 +236,12 @@ class KeyService:
         elif not self.table.enabled or not all(map(self.table.is_known, self.table.writers)):
             agrees = False  # This node cannot know yet whether it writes to that unit (FENCE-16).
         writes = any(not local.dying for local in self.users_of(question.unit))
-        return KeyAnswer(question.number, agrees, writes, *self._own_aborts(question.unit))
+        own, doubts = self._own_aborts(question.unit), self.rounds.doubts_about(question.unit)
+        aborting = own.under_way
+        if question.doubts is None and watch is not None and not watch.is_secured(question.view):
+            # A member without Capability.ABORT_DOUBTS waits only for aborts under way. This keeper ends the doubts.
+            aborting = (*aborting, *(doubt.victim for doubt in doubts.open()))[:ABORTS_MAX]
+        return KeyAnswer(question.number, agrees, writes, aborting, own.confirmed, doubts.known, own.reset_age_ns)
 
     # -- writers and their filesystems
 
@@ -314,6 +325,23 @@ class KeyService:
         finally:
             self._fences -= 1
 
+    def end_doubts(self, node: NodeId) -> bool:
+        """Ends the doubts about the former keys of a node that another method has fenced, or an operator has confirmed
+        (FENCE-35). A foreign key may have been on one of its paths. Returns whether there was a doubt."""
+        view, found = self._node.settled_view(), False
+
+        def concerns(number: int) -> bool:
+            key = Key.decode(number)
+            return key.tag != self._tag or (key.node == node and not is_of_member(number, self._tag, view))
+
+        for doubts in self.rounds.doubts.values():
+            if ended := doubts.open(concerns):
+                doubts.end(ended)
+                found = True
+        if found:
+            self.changed()
+        return found
+
     async def cut_off(self, local: Local) -> bool:
         """Has other members remove the key of this node from the units of a killed process (FENCE-18). Returns whether
         they have. The node cannot register there again before that process is gone."""
@@ -365,5 +393,11 @@ class KeyService:
                     f"disk {name} has the foreign key {watch.keeper.foreign[0]:#x}, whose host can write and can "
                     "remove the keys of this cluster: stop the program that has registered it. The next change of the "
                     "members removes the key"
+                )
+            if watch.is_persistent is False and self.settings is not None and not self.settings.reset:  # FENCE-38
+                setting = f"fence.devices.{self.settings.device}.parameters.reset=1"
+                found.append(
+                    f"disk {name} forgets its keys when its target restarts, and would then accept the queued writes "
+                    f"of a fenced node: run `corral config set {setting}`"
                 )
         return found

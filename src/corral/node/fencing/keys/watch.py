@@ -11,6 +11,7 @@ from corral.base.reservations import Unit, Unsupported, split_keys
 from corral.base.time import SECOND, Instant, to_seconds
 from corral.base.world import World
 from corral.cman.timing import Timing
+from corral.fence.doubts import Doubts
 from corral.fence.keeper import Keeper, KeeperSite, UnusableUnit, is_of_member
 from corral.node.fencing.keys.aborts import AbortRecord
 from corral.node.fencing.keys.paths import PathCommands
@@ -27,7 +28,7 @@ Step = Callable[[Keeper], Awaitable[bool]]
 class UnitWatch:
     """Runs the keeper of a unit. If `step` is set, it is called instead of the regular look until it returns True, and
     is then stored in `done`. `looked()` is called after each look, and `error` is the failure of the last one.
-    `split` is a sentence while the paths show different keys."""
+    `split` is a sentence while the paths show different keys. `is_persistent` is None until the unit reports it."""
 
     def __init__(
         self,
@@ -36,6 +37,7 @@ class UnitWatch:
         tag: int,
         unit: Unit,
         site: KeeperSite,
+        doubts: Doubts,
         timing: Timing,
         looked: Callable[[], None],
     ) -> None:
@@ -45,14 +47,15 @@ class UnitWatch:
         self._looked = looked
         self.record: Final = AbortRecord(lambda key: is_of_member(key, tag, site.standing().view))
         self._commands = PathCommands(world, unit, timing, self.record)
-        self.keeper: Final = Keeper(me, tag, self._commands, site, timing.recover_ns)
+        self.keeper: Final = Keeper(me, tag, self._commands, site, timing.recover_ns, doubts)
         self.step: Step | None = None
         self.done: Step | None = None
         self.error: FenceError | OSError | None = None
         self.looking_since: Instant | None = None
         self.split = ""
+        self.is_persistent: bool | None = None
         self._unit = unit
-        self._comparing: asyncio.Task[None] | None = None
+        self._examining: asyncio.Task[None] | None = None
         self._well_at = self._doubted_at = world.now()
         self._conflicts = 0
         self._woken = asyncio.Event()
@@ -60,8 +63,8 @@ class UnitWatch:
 
     async def close(self) -> None:
         self._task.cancel()
-        if self._comparing is not None:
-            self._comparing.cancel()
+        if self._examining is not None:
+            self._examining.cancel()
         await asyncio.wait((self._task,))
         await self._commands.close()
 
@@ -105,15 +108,24 @@ class UnitWatch:
 
     def trouble(self) -> str:
         """The reason why the unit is not secured, or why this node may not write to it."""
-        if self.is_silent:
-            return f"disk {self.name} does not answer the commands for its keys: check the paths of this node to it"
-        if isinstance(self.error, OSError):
-            return f"the keys on disk {self.name} cannot be read or changed: {self.error.strerror or self.error}"
+        if self.is_silent and (victims := self.record.aborts.under_way):
+            return self.keeper.unanswered(self.keeper.me.node, victims[0])
+        if failure := self._failure():  # On a stalled array, an abort or a reset can cost the host its paths.
+            keeper, view = self.keeper, self.keeper.site.standing().view
+            doubts = keeper.doubts.open(lambda key: view is not None and not is_of_member(key, keeper.tag, view))
+            return f"{keeper.unconfirmed(doubts[0].victim)}, and {failure}" if doubts else failure
         if self.error is not None:
             return str(self.error)
         if not self.keeper.ready:
             return f"this node has no key on disk {self.name}, and gets one only as a member of a quorum"
         return f"the keys on disk {self.name} have not been compared with the members yet"
+
+    def _failure(self) -> str:
+        if self.is_silent:
+            return f"disk {self.name} does not answer the commands for its keys: check the paths of this node to it"
+        if isinstance(self.error, OSError):
+            return f"the keys on disk {self.name} cannot be read or changed: {self.error.strerror or self.error}"
+        return ""
 
     async def _run(self) -> None:
         while True:
@@ -125,8 +137,13 @@ class UnitWatch:
                 async with asyncio.timeout(to_seconds(LOOK_NS)):
                     await self._woken.wait()
 
-    async def _compare(self, paths: list[str]) -> None:
-        """Compares the keys that these paths show. This is a task of its own, because a path may hang."""
+    async def _examine(self, paths: list[str]) -> None:
+        """Compares the keys that these paths show, and asks whether the unit keeps them. This is a task of its own,
+        because a path may hang."""
+        for path in paths:
+            with suppress(OSError):
+                self.is_persistent = await self._unit.is_persistent(path)
+                break
         with suppress(OSError):
             self.split = await split_keys(self._unit, paths)
 
@@ -134,11 +151,13 @@ class UnitWatch:
         """Returns whether the next look should follow at once."""
         now = self.looking_since = self._world.now()
         keeper, step = self.keeper, self.step
-        keeper.retry_ns = self._timing.recover_ns
-        if now - self._doubted_at > DOUBT_NS:
+        keeper.recover_ns = self._timing.recover_ns
+        is_due = now - self._doubted_at > DOUBT_NS
+        is_new = self.is_persistent is None and keeper.ready
+        if (is_due or is_new) and (self._examining is None or self._examining.done()):
+            self._examining = self._world.spawn(self._examine(keeper.tested_paths), "keys: examine the paths")
+        if is_due:
             self._doubted_at = now
-            if self._comparing is None or self._comparing.done():
-                self._comparing = self._world.spawn(self._compare(keeper.tested_paths), "keys: compare the paths")
             keeper.doubt()
         try:
             if step is None:

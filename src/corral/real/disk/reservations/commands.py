@@ -73,6 +73,10 @@ class Commands(ABC):
         """Raises Unsupported if the unit has no reservation that lets exactly the paths with a key write."""
 
     @abstractmethod
+    def reset(self) -> None:
+        """Ends the commands of all hosts. Raises Unsupported if the unit has no such command, or another OSError."""
+
+    @abstractmethod
     def _list(self, room: int) -> Listing | None:
         """Reads keys and reservation. Returns None if they have changed meanwhile."""
 

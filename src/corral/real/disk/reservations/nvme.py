@@ -7,7 +7,7 @@ A registration belongs to the host, so it is valid on all paths to the namespace
 """
 
 import struct
-from errno import EIO
+from errno import EIO, EOPNOTSUPP
 from typing import Final, final
 
 from corral.base.reservations import Conflict, Reservation, Unsupported
@@ -61,6 +61,11 @@ class NvmeCommands(Commands):
             self._register(0, key)
         except Conflict:
             self._register(key, key, ignores_key=True)
+
+    def reset(self) -> None:
+        """The reset of a controller ends only the commands of its own host, and that of a subsystem ends all
+        connections to all of its namespaces."""
+        raise Unsupported(EOPNOTSUPP, f"{self._path} is an NVMe namespace, which has no reset")
 
     def _send(self, change: Change) -> None:
         name = change.action.value

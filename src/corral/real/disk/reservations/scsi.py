@@ -96,9 +96,11 @@ class ScsiCommands(Commands):
         needs_reset = _is_lio(self.identification(_IDENTIFICATION_SIZE))
         super().preempt(key, victim, reservation)
         if needs_reset:
-            self._reset()
+            self.reset()
 
-    def _reset(self) -> None:
+    def reset(self) -> None:
+        """Linux returns 0 only if the unit has answered that the reset is complete (`scsi_ioctl_reset`). It gives EIO
+        for every failure, also if the driver has no such reset."""
         try:
             self._device.ioctl(SG_SCSI_RESET, bytearray(_ONLY_THE_UNIT))
         except OSError as error:

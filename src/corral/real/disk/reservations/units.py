@@ -109,6 +109,9 @@ class RealUnit:
         _check_keys(key, victim)  # the victim 0 would stand for all other keys
         await self._run(path, lambda commands: commands.preempt(key, victim, reservation))
 
+    async def reset(self, path: str) -> None:
+        await self._run(path, lambda commands: commands.reset())
+
     async def clear(self, path: str, key: int) -> None:
         _check_keys(key)
         await self._run(path, lambda commands: commands.clear(key))
@@ -116,6 +119,9 @@ class RealUnit:
     async def capabilities(self, path: str) -> Capabilities:
         """Reads the capabilities, and changes nothing. Raises Unsupported if the unit has no suitable reservations."""
         return await self._run(path, lambda commands: commands.capabilities())
+
+    async def is_persistent(self, path: str) -> bool:
+        return (await self.capabilities(path)).persistent
 
     async def write_is_refused(self, path: str) -> bool:
         """Writes the first sector of the unit with the bytes that it has, and returns whether a reservation refused
