@@ -7,14 +7,14 @@ import pytest
 
 from corral.gfs.disk.label import LABEL
 from corral.mount import images
-from tests.released.version import BEFORE_0_2, PRESENT, RELEASES, V0_1, V0_2, Release
+from tests.released.version import BEFORE_0_2, PRESENT, RELEASES, V0_1, V0_5, Release
 from tests.support.forms import sized
 
 CLUSTER = "7d0a2f6e-3c41-4b0e-9d3b-6a1f0c5e8b27"
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("release", sized([V0_1, V0_2], RELEASES), ids=str)
+@pytest.mark.parametrize("release", sized([V0_1, V0_5], RELEASES), ids=str)
 def test_a_release_checks_grows_and_replaces_a_filesystem_with_the_label(release: Release, tmp_path: Path) -> None:
     old, image = release.version(), tmp_path / "image"
     old.corral("gfs", "mkfs", "--table=a:b", "--size=32M", image)

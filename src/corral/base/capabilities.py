@@ -71,6 +71,7 @@ class Capability(Enum):
     SHUTDOWNS = "0.5.0", "a host that shuts down keeps its vote for the mounts of the others", "the field `is_leaving`"
     REPLICA_CHECKS = "0.5.0", "receivers check their points, and an old site is refused", "`State.cluster` is not None"
     ABORT_DOUBTS = "0.6.0", "an unconfirmed abort is no fence", "`KeyQuestion.doubts` is not None"
+    SIGNATURE = "0.6.0", "Proxmox VE sees that a LUN is in use", "a byte in the value of the lock `disk proof`"
 
     def __init__(self, since: str, brings: str, sign: str) -> None:
         self.since = since

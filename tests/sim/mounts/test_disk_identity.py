@@ -311,7 +311,7 @@ def test_a_mount_that_is_paused_before_its_first_write_ends_when_its_journal_was
             earlier = await mount(world, disk, None, slot=0)  # It does not look at the record.
             await earlier.volume.journal.open()
             await world.sleep_until(world.now() + PAUSE)
-            await ownership.write_proof(1)
+            await ownership.write_proof(1, is_signed=False)
 
         outsider = Outsider(cluster)
         await outsider.do(begin_and_write)

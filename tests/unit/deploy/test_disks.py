@@ -113,6 +113,8 @@ def test_a_mirror_and_separate_keys_are_errors(site):
 def test_a_filesystem_without_the_label_is_a_warning(site):
     site.image.unlink()
     images.mkfs(site.image, 16 << 20, cluster="a", name="b", journals=1, tell=print)
+    assert "Proxmox VE takes the device for empty" in site.found("LABEL")[0][1]
+    images.add_label(site.image, overwrite=False)
     assert [level for level, _ in site.found("LABEL")] == ["ok"]
     table = bytes(512) + b"EFI PART"
     for head, text in ((table, "overwritten"), (table, "below a partition table"), (bytes(1024), "has no label")):

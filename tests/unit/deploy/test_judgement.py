@@ -37,7 +37,7 @@ from corral.fence.key import Key, cluster_tag
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk import superblock
 from corral.gfs.disk.format import BLOCK, OWNER_AT, SUPERBLOCK_AT
-from corral.gfs.disk.label import LABEL
+from corral.gfs.disk.label import LABEL, SIGNED_BLOCK
 from corral.gfs.disk.owner import Writer
 from corral.mount import images
 from corral.real.atomic import write_file
@@ -109,6 +109,7 @@ LUKS = written(0, b"LUKS\xba\xbe\0\1")
 PARTITIONS = written(446, struct.pack("<B3sB3sII", 0, b"", 0x83, b"", 2048, 4096).ljust(64, b"\0") + b"\x55\xaa")
 HEAD_LOST, TAIL_LOST = written(0, bytes(MIB)), written(-MIB, bytes(MIB))
 MARKED = written(MARK_AT * BLOCK, judgement.mark("home:vms", b"1"))
+SIGNED, XFS_LOG = written(fmt.PROOF_AT * BLOCK, SIGNED_BLOCK), written(BLOCK, SIGNED_BLOCK)
 VMS = filesystem("home:vms", OURS)
 
 
@@ -142,6 +143,9 @@ CASES = {
     "unknown data at the end": foreign("unknown data", written(-1, b"x")),
     "this datastore": Case((VMS,), Kind.OURS, "keep", "keep"),
     "this datastore of an earlier version": Case((filesystem("home:vms"),), Kind.OURS, "keep", "keep"),
+    "this datastore with the signature": Case((VMS, SIGNED), Kind.OURS, "keep", "keep"),
+    "this datastore below a log of XFS": never(Kind.MIXED, "xfs_external_log, but not a sound", VMS, XFS_LOG),
+    "this datastore with both": never(Kind.MIXED, "unknown data, but not a sound", VMS, SIGNED, XFS_LOG),
     "this datastore, mounted": Case((VMS, mounted_by(OURS)), Kind.OURS, "keep", "keep"),
     "this datastore without its first MiB": never(Kind.DAMAGED, "corral gfs fsck", VMS, HEAD_LOST),
     "this datastore without both ends": never(Kind.DAMAGED, "corral gfs fsck", VMS, HEAD_LOST, TAIL_LOST),

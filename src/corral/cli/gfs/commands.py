@@ -109,6 +109,8 @@ def mkfs(
     )
     if existed and not made.partitions:
         erase_signatures(str(device.absolute()))
+    if not made.partitions:
+        images.add_label(device, overwrite=False)  # A new datastore gets the signature from its mounts instead.
     line = f"{device}: {made.blocks} blocks of 4096 bytes, {made.rgrps} resource groups, {made.journals} journals"
     print_result(as_json, made._asdict() | {"uuid": str(UUID(bytes=made.uuid))}, line)
     if made.large_groups:

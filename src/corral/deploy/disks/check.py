@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from corral.base.capabilities import Capability
 from corral.base.errors import ClusterError
 from corral.base.reservations import Reservation, Unsupported, split_keys
 from corral.base.text import shell_word
@@ -22,7 +23,7 @@ from corral.deploy.disks.keys import PATH_LIMIT_S, decoded, reason_of, tag_in
 from corral.deploy.disks.settings import DeviceSettings, read_and_flush, settings_of
 from corral.gfs.disk.format import BLOCK, HEADER_SIZE, SUPER, SUPERBLOCK, SUPERBLOCK_AT, BlockDamaged
 from corral.gfs.disk.format import check as check_block
-from corral.gfs.disk.label import FIRST_BLOCKS, has_label, has_partitions, is_replaced
+from corral.gfs.disk.label import FIRST_BLOCKS, has_label, has_partitions, has_signature, is_replaced
 from corral.gfs.disk.superblock import Superblock
 from corral.ipc.answers import DiskOfNode
 from corral.real.disk.blockdevices import SYSFS, device_at, device_number
@@ -107,9 +108,13 @@ def _label(request: Request, head: bytes) -> list[Finding]:
         text = "another program has overwritten the label, and perhaps files"
         step = f"take the LUN away from that program, unmount it on every node, and run {request.command('gfs fsck')}"
         return [Finding("LABEL", Level.WARNING, text, step)]
-    if has_label(head):
+    if has_label(head) and has_signature(head):
         return [Finding("LABEL", Level.OK, "the label shows other programs that the device is in use")]
     step = f"run {request.command('gfs tune --label')} on one node"
+    if has_label(head):
+        text = "the label has no signature yet, so Proxmox VE takes the device for empty"
+        mounted = f"a cluster adds it within minutes when no mount is of {Capability.SIGNATURE.lacking}"
+        return [Finding("LABEL", Level.WARNING, text, f"{mounted}; if no cluster has it mounted, {step}")]
     if has_partitions(head):
         text = "the filesystem lies below a partition table, so other programs may write to its partitions"
         return [Finding("LABEL", Level.WARNING, text, f"remove the table with wipefs, and {step}")]

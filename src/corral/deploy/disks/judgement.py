@@ -24,7 +24,7 @@ from corral.deploy.disks.samples import Sample
 from corral.gfs.disk import superblock
 from corral.gfs.disk.format import BLOCK, CLAIM_AT, HEADER_SIZE, OWNER_AT, OWNER_HEAD, SUPERBLOCK_AT, BlockDamaged
 from corral.gfs.disk.identity import cluster_in
-from corral.gfs.disk.label import FIRST_BLOCKS, has_label, has_other_data
+from corral.gfs.disk.label import FIRST_BLOCKS, SIGNATURE_TYPE, has_label, has_other_data, has_signature
 from corral.gfs.disk.owner import Writer, record_in
 
 MARK_AT: Final = CLAIM_AT
@@ -122,7 +122,8 @@ def _superblock(sample: Sample) -> tuple[superblock.Superblock | None, bool]:
 
 def _foreign(sample: Sample, *, has_filesystem: bool) -> str:
     """Returns the names of the data that corral has not written, or ""."""
-    if types := [each for each in sample.signatures or () if each != "PMBR" or not has_label(sample.head)]:
+    is_own = {"PMBR": has_label(sample.head), SIGNATURE_TYPE: has_signature(sample.head)}
+    if types := [each for each in sample.signatures or () if not is_own.get(each)]:
         return ", ".join(dict.fromkeys(types))
     if has_other_data(sample.head[: FIRST_BLOCKS * BLOCK]):
         return "unknown data"

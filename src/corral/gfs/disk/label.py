@@ -6,6 +6,11 @@ the programs that ask libblkid or look for partitions refuse the device. Linux a
 The label is the same on every device. Its one entry has the largest possible length, which stands for the whole device,
 so it depends neither on the size of a sector nor on a later grow. No mount writes the first blocks. The last of them
 holds the identity record (identity.py).
+
+Proxmox VE takes a table without partitions for an empty disk. So the label has a second part, the *signature*, which
+libblkid reports as data. It is the header of an external log of XFS. Neither udev nor the kernel acts on that type, and
+libblkid looks for it in each of the first 512 sectors. So it can lie in the proof block, which mounts write anyway, and
+where a version without Capability.SIGNATURE does not take it for an overwritten label.
 """
 
 import struct
@@ -17,7 +22,7 @@ from corral.gfs.disk.superblock import Superblock
 
 FIRST_BLOCKS: Final = PROOF_AT  # the number of blocks before the first one that a mount writes
 
-_SIGNATURE_AT: Final = 440  # Windows writes a number of its own here when it first sees a disk.
+_DISK_ID_AT: Final = 440  # Windows writes a number of its own here when it first sees a disk.
 _TABLE_AT: Final = 446
 _BOOT_CODE: Final = b"\xcd\x18\xf4\xeb\xfd"  # int 18h makes a BIOS try its next disk; if that returns, halt
 _TEXT: Final = b"\nThis disk holds a corral gfs filesystem. Do not format it.\n"
@@ -25,10 +30,20 @@ _ENTRY: Final = struct.pack("<B3sB3sII", 0, b"\x00\x02\x00", 0xEE, b"\xff\xff\xf
 _TABLE: Final = _ENTRY.ljust(64, b"\0") + b"\x55\xaa"
 LABEL: Final = ((_BOOT_CODE + _TEXT).ljust(_TABLE_AT, b"\0") + _TABLE).ljust(BLOCK, b"\0")
 
+SIGNATURE_TYPE: Final = "xfs_external_log"  # as wipefs lists it
+# libblkid checks the magic, the version, the length and the byte order (`probe_xfs_log`). It skips the text.
+_LOG_HEADER: Final = struct.pack(">I4xII284sI", 0xFEEDBABE, 2, SECTOR, _TEXT, 1)
+SIGNED_BLOCK: Final = (bytes(SECTOR) + _LOG_HEADER).ljust(BLOCK, b"\0")  # the proof block without a proof
+
+
+def has_signature(head: bytes | bytearray) -> bool:
+    """Returns whether the blocks of a device up to its proof block contain the signature."""
+    return head.startswith(_LOG_HEADER, PROOF_AT * BLOCK + SECTOR)
+
 
 def has_label(head: bytes | bytearray) -> bool:
     """Returns whether the first two blocks of a device contain the label, and no program has added partitions to it."""
-    same = head[:_SIGNATURE_AT] == LABEL[:_SIGNATURE_AT] and head[_TABLE_AT:SECTOR] == _TABLE
+    same = head[:_DISK_ID_AT] == LABEL[:_DISK_ID_AT] and head[_TABLE_AT:SECTOR] == _TABLE
     return same and not partitions_end(head)
 
 
@@ -47,7 +62,7 @@ def has_partitions(head: bytes | bytearray) -> bool:
 def has_other_data(head: bytes | bytearray) -> bool:
     """Returns whether the first blocks contain anything but zeros, the identity record, and the label or what wipefs
     leaves of it."""
-    start = SECTOR if head.startswith(LABEL[:_SIGNATURE_AT]) else 0
+    start = SECTOR if head.startswith(LABEL[:_DISK_ID_AT]) else 0
     if has_record(head):
         return any(head[start : IDENTITY_AT * BLOCK]) or any(head[FIRST_BLOCKS * BLOCK :])
     return any(head[start:])
@@ -56,7 +71,7 @@ def has_other_data(head: bytes | bytearray) -> bool:
 def is_replaced(head: bytes | bytearray, superblock: Superblock) -> bool:
     """Returns whether the first blocks have had the label, and another program has written to them since (GFS-146).
     wipefs alone does not count, because it changes only two bytes."""
-    is_changed = not head.startswith(LABEL[:_SIGNATURE_AT]) or has_partitions(head) or has_other_data(head)
+    is_changed = not head.startswith(LABEL[:_DISK_ID_AT]) or has_partitions(head) or has_other_data(head)
     return is_changed and bool(superblock.compatible & LABELED)
 
 

@@ -20,6 +20,7 @@ from corral.base.world import Disk, World
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.device import Device, Guard
 from corral.gfs.disk.format import CANDIDATE_AT, OWNER_AT, PROOF_AT, BlockDamaged
+from corral.gfs.disk.label import SIGNED_BLOCK
 from corral.gfs.disk.superblock import MountRefused
 
 VALID: Final = 5 * SECOND
@@ -264,9 +265,11 @@ class Ownership:
             if self.ended is not None:
                 self.ended(self.lost)
 
-    async def write_proof(self, number: int) -> None:
-        """Writes the proof block. This needs no flush, because every machine reads through the cache of the device."""
-        await self._proofs.write(PROOF_AT, [fmt.seal(bytearray(fmt.BLOCK), fmt.PROOF, PROOF_AT, number)])
+    async def write_proof(self, number: int, *, is_signed: bool) -> None:
+        """Writes the proof block, with or without the signature of the label. This needs no flush, because every
+        machine reads through the cache of the device."""
+        block = bytearray(SIGNED_BLOCK if is_signed else fmt.ZERO_BLOCK)
+        await self._proofs.write(PROOF_AT, [fmt.seal(block, fmt.PROOF, PROOF_AT, number)])
 
     async def read_proof(self) -> int:
         return await read_ticket(self.device, fmt.PROOF, PROOF_AT)

@@ -11,16 +11,19 @@ from corral.base.world import Disk, World
 from corral.gfs.cache.system import read_master, ring_of
 from corral.gfs.disk import identity
 from corral.gfs.disk.device import Device
-from corral.gfs.disk.format import BLOCK, IDENTITY_AT, SUPERBLOCK_AT, BlockDamaged
+from corral.gfs.disk.format import BLOCK, IDENTITY_AT, PROOF_AT, SUPERBLOCK_AT, BlockDamaged
 from corral.gfs.disk.label import (
     FIRST_BLOCKS,
+    SIGNED_BLOCK,
     first_blocks,
     has_label,
     has_other_data,
     has_partitions,
+    has_signature,
     is_replaced,
     partitions_end,
 )
+from corral.gfs.disk.owner import read_record
 from corral.gfs.disk.superblock import TABLE_SIZE, MountRefused, Superblock, lock_table
 from corral.gfs.disk.superblock import read as read_superblock
 from corral.gfs.journal.replay import scan, write_clean_header
@@ -39,7 +42,8 @@ class Tuned(NamedTuple):
 async def add_label(world: World, disk: Disk, *, overwrite: bool) -> bool:
     """Writes the label, and returns False if it is there already. `overwrite`: also erase the data of another program
     in the first blocks. It needs no claim, because no mount uses these blocks and all commands write the same bytes
-    there. Raises MountRefused, and OSError: EEXIST if the first blocks must stay as they are."""
+    there. While a cluster has the filesystem, the signature is left to its mounts, which write that block. Raises
+    MountRefused, and OSError: EEXIST if the first blocks must stay as they are."""
     device = Device(world, disk)
     superblock, problems = await read_superblock(device)
     if problems:  # The copy at the end outlives the mkfs of most other filesystems.
@@ -50,16 +54,18 @@ async def add_label(world: World, disk: Disk, *, overwrite: bool) -> bool:
     wanted = first_blocks(head)
     if wanted is None:
         raise OSError(EEXIST, "it has a partition table; if no program uses its partitions, remove it with wipefs")
-    if has_other_data(head):
-        if not overwrite:  # Even the superblock outlives pvcreate (GFS-131).
-            raise OSError(
-                EEXIST,
-                "another program has written to its first blocks and may use it now; see what `wipefs` lists, and "
-                "give --yes to erase that",
-            )
-    elif has_label(head):
-        return False
-    await device.write(0, wanted, flush=True)
+    if has_other_data(head) and not overwrite:  # Even the superblock outlives pvcreate (GFS-131).
+        raise OSError(
+            EEXIST,
+            "another program has written to its first blocks and may use it now; see what `wipefs` lists, and give "
+            "--yes to erase that",
+        )
+    if lacks_table := has_other_data(head) or not has_label(head):
+        await device.write(0, wanted, flush=True)
+    record = await read_record(device, superblock.uuid)
+    if (record.is_open and record.writer.node) or has_signature(head + await device.read(PROOF_AT)):
+        return lacks_table
+    await device.write(PROOF_AT, [SIGNED_BLOCK], flush=True)  # A mount that begins now misses at most one proof.
     return True
 
 

@@ -8,11 +8,14 @@ these locks, and are not disturbed by them.
     ENTRY     EX  held by the one mount that is being admitted
     MEMBERS   PR  held by every admitted mount to its end; a request that it blocks asks the holder for a proof
     WRITERS   PR  the same, for mounts that are not read-only; the last of them closes the owner record
-    PROOF     EX  held to read or write the proof block; its value is a random number, and whether it has been written
+    PROOF     EX  held to read or write the proof block; its value is a random number, whether it has been written,
+                  and a countdown to the first proof that has the signature of the label
 
   GFS-21  A mount joins a group with admitted mounts only after it has read from its own device a fresh random number
           that one of them has written.
   GFS-22  Mounts whose devices have come apart do not all go on: a mount ends when it has missed two such numbers.
+  DISK-12 No proof has the signature beside a mount of a version without Capability.SIGNATURE, whose commands would take
+          it for the data of another program. That holds from the first turn of that mount on.
 """
 
 import asyncio
@@ -40,10 +43,12 @@ MEMBERS: Final = b"disk members"
 WRITERS: Final = b"disk writers"
 PROOF: Final = b"disk proof"
 
-VALUE: Final = Struct("<QB")  # the number, and its state
+VALUE: Final = Struct("<QBB")  # the number, its state, and the countdown
 UNKNOWN: Final = 0
 ASKED: Final = 1
 WRITTEN: Final = 2
+SIGNS: Final = 1  # The countdown ends here. A mount without SIGNATURE sets it to 0 in each of its turns.
+COUNTDOWN_MAX: Final = 255
 
 MISSES_MAX: Final = 2  # one miss may be caused by the late write of a mount that has given up
 POLL_FIRST: Final = 2 * MILLISECOND
@@ -83,6 +88,7 @@ class DiskProof:
         self._admitted = False
         self._asked: Final = asyncio.Event()  # also set to end a pause of `_keep`
         self._must_answer = False
+        self._countdown = SIGNS  # as in the value of PROOF, while this mount holds that in EX
         self._missed: list[int] = []  # numbers of other mounts, since the last one that was found
         self._keeping: asyncio.Task[None] | None = None
         self._leaving = False
@@ -211,7 +217,8 @@ class DiskProof:
         with suppress(OSError):
             if (state != WRITTEN or await self._finds(number)) and (self._writes or (asked and state == ASKED)):
                 number, state = number if state == ASKED else new_ticket(self._world), UNKNOWN
-                await self._ownership.write_proof(number)
+                await self._ownership.write_proof(number, is_signed=self._countdown == SIGNS)
+                self._countdown = max(SIGNS, self._countdown - 1)
                 state = WRITTEN
         await self._give_proof(number, state)
 
@@ -259,9 +266,10 @@ class DiskProof:
     async def _take_proof(self) -> tuple[int, int]:
         """Takes PROOF in EX, and returns the number and its state."""
         _, answer = await self._locks.complete(Request("convert", mode=EX, flags=VALBLK, lock=self._proof))
-        number, state = VALUE.unpack_from(answer.value) if answer.value_valid else (0, UNKNOWN)
+        number, state, countdown = VALUE.unpack_from(answer.value) if answer.value_valid else (0, UNKNOWN, 0)
+        self._countdown = countdown or (self._countdown if state == UNKNOWN else COUNTDOWN_MAX)
         return number, state
 
     async def _give_proof(self, number: int, state: int) -> None:
-        value = VALUE.pack(number, state)
+        value = VALUE.pack(number, state, self._countdown)
         await self._locks.complete(Request("convert", mode=NL, flags=VALBLK, lock=self._proof, value=value))

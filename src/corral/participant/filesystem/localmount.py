@@ -94,7 +94,7 @@ class LocalMount:
         """Commands watch the disk before they revoke the record, and the journal of a read-only mount stays clean."""
         assert self._ownership is not None
         await self._ownership.verify()
-        await self._ownership.write_proof(new_ticket(self._world))
+        await self._ownership.write_proof(new_ticket(self._world), is_signed=True)
 
     async def close(self) -> None:
         """Unmounts, and closes the owner record. After a withdrawal the record stays open, as after a crash."""
