@@ -93,11 +93,9 @@ class Demotion:
             self._reclaim(glock.number, 0)
 
     async def _finish_call(self, inode: Inode) -> None:
-        """Lets the call end that may have more requests for this file, unless these would wait for a thaw. In a restart
-        a write under a grant waits for the next process, and a barrier behind it would keep this one from ending."""
-        kernel, changes, table = self.volume.kernel, self.volume.changes, self.volume.locks.table
-        may_wait = changes.level == OPEN and not table.local and (table.grants_inodes or inode.paged_writers > 0)
-        if kernel.notifier is not None and may_wait:
+        """Lets the call end that may have more requests for this file, unless a freeze or a restart holds them back."""
+        kernel, changes = self.volume.kernel, self.volume.changes
+        if kernel.notifier is not None and changes.level == OPEN and not self.volume.locks.table.local:
             await kernel.waits.call(kernel.notifier, kernel.ino_of(inode.number), inode, lambda: changes.level != OPEN)
         inode.view.call_ended()
 

@@ -6,7 +6,7 @@ such a holder, and a bound.
 Invariants:
   GFS-200  Before Linux 6.16, a file is given up only when the kernel has no copy of a changed page left.
   GFS-201  No other node gets a file between two requests of one append, or between a failed direct write and the
-           truncation by which the kernel takes that write back.
+           truncation by which the kernel takes that write back. A freeze and a restart do not wait for that.
 """
 
 from collections.abc import Callable
