@@ -229,6 +229,7 @@ BODIES: Final[Mapping[str, Body]] = {
     "mounts.clones": Body("mounts.clones:clones", 60, 2),
     "mounts.freezes": Body("mounts.freezes:shared", 60, 2),
     "mounts.full": Body("mounts.full:full", 200, 2),
+    "mounts.full_mappings": Body("mounts.fullmappings:full_mappings", 100, 2),
     "mounts.full_libdlm": Body("mounts.full:full_over_linux_dlm", 30, 2),
     "mounts.images": Body("mounts.glimpses:images", 60, 2),
     "mounts.lines": Body("mounts.mounts:lines", 60, 2),

@@ -56,6 +56,7 @@ from random import Random
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from corral.api.gfs import ROOT, Attributes, Entry, Filesystem
+from corral.api.mappings import Unpromised
 from corral.base.coroutines import resume
 from corral.base.time import MICROSECOND, MILLISECOND, SECOND, Instant
 from tests.simulator.knobs import skewed
@@ -712,21 +713,28 @@ class SimKernel:
 
     # --- pages ---
 
-    async def page(self, inode: KernelInode, handle: int, index: int) -> CachedPage:
-        """Returns a page, and reads it if necessary."""
+    async def page(self, inode: KernelInode, handle: int, index: int, *, is_mapped: bool = False) -> CachedPage:
+        """Returns a page, and reads it if necessary. After a read-ahead has lacked space, it reads the page alone.
+        `is_mapped`: the caller has a writable mapping of the file."""
+        has_failed = False
         while True:
             await self.copies_written(inode)
             page = inode.pages.get(index)
             if page is None:
-                await self._fill(inode, handle, index)
+                try:
+                    await self._fill(inode, handle, index, alone=has_failed, is_mapped=is_mapped)
+                except Unpromised:
+                    if has_failed:
+                        raise
+                    has_failed = True
             elif page.locked:
                 await page.wait_unlocked()
             else:
                 return page
 
-    async def _fill(self, inode: KernelInode, handle: int, index: int) -> None:
+    async def _fill(self, inode: KernelInode, handle: int, index: int, *, alone: bool, is_mapped: bool) -> None:
         end = max(index + 1, -(-inode.size // PAGE))
-        alone = index in inode.partial
+        alone |= index in inode.partial
         inode.partial.discard(index)
         wanted = {}
         for each in range(index, min(end, index + 1 + (0 if alone else self._rng.randint(0, self._read_ahead)))):
@@ -748,11 +756,15 @@ class SimKernel:
                     del inode.pages[each]
                 page.unlock()
 
+        async def read(filesystem: Any) -> Any:
+            try:
+                return await filesystem.read(inode.ino, handle, index * PAGE, size)
+            except Unpromised:
+                return await filesystem.read_unpromised(inode.ino, handle, index * PAGE, size, is_mapped=is_mapped)
+
         parts = None
         try:
-            parts = await self.request(
-                "read", lambda fs: fs.read(inode.ino, handle, index * PAGE, size), None if alone else written
-            )
+            parts = await self.request("read", read, None if alone else written)
         finally:
             if alone:
                 written(parts)

@@ -264,7 +264,7 @@ class OpenFiles:
     async def map_write(self, file: OpenFile, data: bytes, offset: int) -> None:
         if not (file.readable and file.writable):
             raise fail(errno.EACCES)
-        page = await self._kernel.page(file.inode, file.handle, offset // PAGE)
+        page = await self._kernel.page(file.inode, file.handle, offset // PAGE, is_mapped=True)
         page.data[offset % PAGE : offset % PAGE + len(data)] = data
         self._kernel.page_changed(file.inode, offset // PAGE)
 

@@ -32,6 +32,7 @@ from corral.api.gfs import (
     WholeCloning,
     is_direct,
 )
+from corral.api.mappings import Promising, Unpromised
 from corral.base.world import Buffer
 from corral.fuse import protocol as p
 from corral.fuse import replies
@@ -51,6 +52,7 @@ from corral.fuse.ioctl import (
     zeros,
 )
 from corral.fuse.kernelusers import confirms_changes
+from corral.fuse.mappers import is_mapped_by
 from corral.fuse.restart.detours import Detours
 from corral.fuse.restart.ledger import CLONING, DIRECTORY, FLAGS, Ledger
 from corral.fuse.restart.losses import is_sync_by_open, refuse_second_open, remember_failed_open, report_loss
@@ -94,6 +96,7 @@ class FuseOperations:
         self._cloning: Final = filesystem if isinstance(filesystem, Cloning) else None
         self._whole: Final = filesystem if isinstance(filesystem, WholeCloning) else None
         self._differences: Final = differences.Server(filesystem) if isinstance(filesystem, Comparing) else None
+        self._promising: Final = filesystem if isinstance(filesystem, Promising) else None
         self._asked_to_copy = False
         table: list[Handler | None] = [None] * p.OPCODES
         for opcode, name in p.OPCODE_NAMES.items():
@@ -337,11 +340,19 @@ class FuseOperations:
         return self._entry(entry) + self._open_out(entry.ino, opened, flags)
 
     async def read(self, node: int, head: p.Head, body: Body) -> Payload:
-        if body[0] in self._direct and not body[3] & p.READ_LOCK_OWNER:
-            # A private mapping or splice() reads through pages here too, and the kernel has locked them.
-            parts = await self.filesystem.read(node, body[0], body[1], body[2], paged=True)
-        else:
-            parts = await self.filesystem.read(node, body[0], body[1], body[2])
+        parts: Sequence[Buffer] | None
+        try:
+            if body[0] in self._direct and not body[3] & p.READ_LOCK_OWNER:
+                # A private mapping or splice() reads through pages here too, and the kernel has locked them.
+                parts = await self.filesystem.read(node, body[0], body[1], body[2], paged=True)
+            else:
+                parts = await self.filesystem.read(node, body[0], body[1], body[2])
+        except Unpromised:
+            parts = None
+        if parts is None:
+            assert self._promising is not None
+            is_mapped = is_mapped_by(head[6], node)
+            parts = await self._promising.read_unpromised(node, body[0], body[1], body[2], is_mapped=is_mapped)
         assert sum(map(len, parts)) <= body[2], "FUSE-1: more data than the request asked for"
         return parts
 

@@ -15,6 +15,7 @@ Which part does what:
     creation     new inodes: their formal numbers, their blocks, and what they inherit
     names        lookup, create, link and unlink; `renames` and `listing` build on it
     handles      the open files and directories
+    promises     keeps blocks in the escrow of `allocation` for the pages that a mapping may change
     content      write, truncate, seek; its parts are `reading`, `freeing`, `thin` (unwritten extents), `sharing`
                  and `releases` (of parked extents)
     clones       makes files share blocks
@@ -81,6 +82,7 @@ from corral.gfs.ops.fileflags import FileFlags
 from corral.gfs.ops.files import FileOperations
 from corral.gfs.ops.glimpses import Glimpses
 from corral.gfs.ops.handles import Handles
+from corral.gfs.ops.kernel.promises import Promises
 from corral.gfs.ops.listing import Listing
 from corral.gfs.ops.names import Names
 from corral.gfs.ops.prefetch import Prefetch
@@ -90,6 +92,7 @@ from corral.gfs.ops.xattrs import Xattrs
 from corral.gfs.space.allocation import Allocation
 from corral.gfs.space.commits import PeriodicCommits, synced
 from corral.gfs.space.creation import Creation
+from corral.gfs.space.deposits import Deposits
 from corral.gfs.space.superblocks import FeatureSwitch, Superblocks
 from corral.gfs.space.totals import Totals
 from corral.gfs.volume import Volume
@@ -110,9 +113,11 @@ class GfsFilesystem:
         self.handles = Handles(volume.inodes)
         self.superblocks = Superblocks(volume)
         self.glimpses = Glimpses(volume)
-        self.content = Content(volume, self.allocation, self.handles, self.superblocks, self.glimpses)
-        self.direct = Direct(self.content)
         self.creation = Creation(self.allocation, FeatureSwitch(self.superblocks, fmt.EXTENDED_ATTRIBUTES, XATTRS))
+        deposits = Deposits(self.creation)
+        self.promises = Promises(self.allocation, deposits)
+        self.content = Content(volume, self.allocation, self.handles, self.superblocks, self.glimpses, self.promises)
+        self.direct = Direct(self.content)
         self.clones = Clones(self.content, self.creation, self.superblocks)
         self.references = References(volume, self.allocation, self.content.freeing)
         self.names = Names(self.creation, self.references, Prefetch(volume, self.glimpses))
@@ -138,6 +143,7 @@ class GfsFilesystem:
         self.freezing = Freezing(volume, self.commits, self.totals, self._resume)
         self.pausing = Pausing(volume, self.handles, self.freezing, self.totals)
         self.resuming = Resuming(volume, self.handles, self.glimpses, self.recovery, self.executables)
+        deposits.closed = self.references.dropped
         volume.report_damage = self._give_verdict
         volume.graces.changed = self._grace_ended
         volume.locks.demote = Demotion(volume, self.records, self.executables, self.references.reclaim_soon).demote
@@ -173,6 +179,7 @@ class GfsFilesystem:
         self.get_flags = self.file_flags.get
         self.set_flags = self.file_flags.put
         self.read = self.direct.read
+        self.read_unpromised = self.content.reading.read_unpromised
         self.write = self.direct.write
         self.flush = self.file_locks.flush
         self.release = self.file_locks.release
@@ -379,6 +386,7 @@ class GfsFilesystem:
             for handle in sorted(self.handles.by_number):
                 with suppress(OSError):
                     await self.files.release(handle)  # without their locks, which end with this member
+            await self.promises.give_back()
             while self.volume.freeing:
                 await self.volume.wait_freed(SECOND)
             await self.references.forget_lingering()

@@ -610,7 +610,7 @@ class MappedWritesLost(HealthFinding, frozen=True):
         )
 
     def next_step(self, site: Site, node: NodeId) -> NextStep:
-        return NextStep("free space or raise the quota if one is full, and write the files again that the log names")
+        return NextStep("remove that cause, and write the files again that the log of the mount names")
 
 
 class ClonesTakeTurns(HealthFinding, frozen=True):

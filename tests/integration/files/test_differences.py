@@ -5,6 +5,7 @@ import json
 import mmap
 import os
 import shutil
+import signal
 import subprocess
 import sys
 from contextlib import ExitStack, contextmanager, suppress
@@ -25,6 +26,13 @@ with open(sys.argv[1], "r+b") as file, mmap.mmap(file.fileno(), 0) as pages:
     print(flush=True)
     while not pages[-1]:
         pages[0] = 1 + pages[0] % 200
+"""
+FILLS = """import mmap, os, resource, sys
+resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+pages = mmap.mmap(os.open(sys.argv[1], os.O_RDWR), 0)
+for at in range(0, len(pages), mmap.PAGESIZE):
+    pages[at] = 1
+    os.write(1, b".")
 """
 
 
@@ -72,23 +80,36 @@ def test_rwf_append_loses_no_record_of_another_node(mounted, flag, length):
     assert [path.read_bytes() for path in paths] == [b"".join(records)] * 2, "GFS-96"
 
 
-def test_pages_that_exceed_a_quota_are_reported_to_the_program_and_in_health(mounted):
+def test_a_store_beyond_a_quota_gives_sigbus_and_the_earlier_ones_are_kept(mounted):
     directory = mounted.mount(1) / "limited"
     directory.mkdir()
     command("gfs", "quota", "on", str(mounted.mount(1)))
     command("gfs", "quota", "set", str(directory), "--directory", "--size=1M")
     with opened(directory / "array", os.O_RDWR | os.O_CREAT) as file:
         os.ftruncate(file, 2 << 20)
+        assert os.pread(file, 2 << 20, 0) == bytes(2 << 20), "GFS-197"
+        done = subprocess.run([sys.executable, "-c", FILLS, directory / "array"], stdout=subprocess.PIPE, check=False)
+        os.fsync(file)
+    assert done.returncode == -signal.SIGBUS
+    assert (mounted.mount(2) / "limited/array").read_bytes().count(1) == len(done.stdout) > (900 << 10) // PAGE, (
+        "GFS-195"
+    )
+
+
+def test_pages_of_a_file_that_has_become_immutable_are_reported_to_the_program_and_in_health(mounted):
+    with opened(mounted.mount(1) / "array", os.O_RDWR | os.O_CREAT) as file:
+        os.ftruncate(file, 2 << 20)
         with mmap.mmap(file, 0) as pages:
-            pages[:] = b"x" * len(pages)
-        with pytest.raises(OSError, match="quota"):
+            subprocess.run(["chattr", "+i", mounted.mount(1) / "array"], check=True)
+            pages[0] = 1
+        with pytest.raises(OSError, match=r"not permitted|Input/output"):
             os.fsync(file)
 
     def check():
         answer = command("--socket", str(mounted.layout.node(2).socket), "health", "--json", check=False)
         return [each for each in json.loads(answer.stdout)["checks"] if each["code"] == "MAPPED_WRITES_LOST"]
 
-    assert "/limited/array" in until(check, "health reports the loss (GFS-95)")[0]["cause"]
+    assert "/array" in until(check, "health reports the loss (GFS-95)")[0]["cause"]
 
 
 def test_the_root_of_a_container_keeps_its_rights_after_a_chown_of_another_node(mounted):

@@ -11,7 +11,7 @@ from corral.gfs.cache.kernel.waits import KernelWaits
 from tests.simulator import harness
 from tests.simulator.kernel import SimKernel
 from tests.support.forms import LONG, sized
-from tests.support.mounts import crowds, mappings, mounts, names, unseen, views
+from tests.support.mounts import crowds, fullmappings, mappings, mounts, names, unseen, views
 from tests.support.plants.beside import caught_by
 
 
@@ -24,6 +24,14 @@ def test_a_calm_cluster_keeps_every_acknowledged_byte() -> None:
     outcome = harness.run(6, calm(mounts.MountCluster))  # The mounts of this seed discard.
     assert outcome.result["operations"] > 200
     assert outcome.result["mounts"] == 3
+
+
+@pytest.mark.slow
+@pytest.mark.interpreted
+def test_no_mapped_write_is_lost_on_a_full_disk() -> None:
+    counts = harness.run(3, fullmappings.calm_full_mappings).result["counts"]  # Its kernels precede Linux 6.16.
+    assert counts["SIGBUS"]
+    assert counts["draws"]
 
 
 @pytest.mark.slow

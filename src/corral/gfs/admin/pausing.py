@@ -122,11 +122,13 @@ class Pausing:
 
 
 def _is_spare(inode: Inode) -> bool:
-    """Returns whether the lock manager has a lock of this file that nothing uses now. A file under a grant is busy."""
+    """Returns whether the lock manager has a lock of this file that nothing uses now. A file under a grant is busy,
+    and the pages that the pause writes back may need the escrow."""
     glock = inode.glock
     has_lock = bool(glock.handle) or inode.iopen is not None
-    return has_lock and glock.is_idle and glock.cached is inode and not (inode.grant and inode.grant.is_active)
+    is_busy = inode.is_escrow or bool(inode.grant and inode.grant.is_active)
+    return has_lock and glock.is_idle and glock.cached is inode and not is_busy
 
 
 def _is_cached(inode: Inode) -> bool:
-    return inode.in_use() and (inode.glock.state != UN or inode.glock.phase != IDLE)
+    return inode.in_use() and not inode.is_escrow and (inode.glock.state != UN or inode.glock.phase != IDLE)

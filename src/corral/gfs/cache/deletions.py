@@ -1,4 +1,4 @@
-"""The long deletions and the parked extents of a mount, and the lock by which other mounts find them and hurry them.
+"""The long deletions, parked extents and promises of a mount, and the lock by which other mounts find and hurry them.
 
 A mount holds the lock in PR while it has such work. A mount that lacks space requests it in CW without waiting.
 If that is refused, space may still come, and every holder has got a blocking callback. Such requests do not conflict
@@ -28,6 +28,8 @@ class Deletions:
         self.is_hurried = False
         self.has_releases: Callable[[], bool] = lambda: False  # ops/releases.py sets these two.
         self.hurry_releases: Callable[[], None] = lambda: None
+        self.has_promises: Callable[[], bool] = lambda: False  # ops/kernel/promises.py sets these two.
+        self.hurry_promises: Callable[[], None] = lambda: None
         self._world: Final = world
         self._lockspace: Final = lockspace
         self._files: Final[dict[int, Inode]] = {}
@@ -56,12 +58,13 @@ class Deletions:
 
     @property
     def _has_work(self) -> bool:
-        return bool(self._files) or self.has_releases()
+        return bool(self._files) or self.has_releases() or self.has_promises()
 
     def _hurry_here(self) -> None:
         """Speeds up all work of this mount that frees space, for a write on this node or on another one."""
         self.is_hurried = bool(self._files)
         self.hurry_releases()
+        self.hurry_promises()
         self.show()  # A waiting append may have done the work of a release.
 
     def show(self) -> None:

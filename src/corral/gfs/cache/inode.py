@@ -12,6 +12,7 @@ from corral.gfs.cache.data import FileData
 from corral.gfs.cache.grants import Grant
 from corral.gfs.cache.kernel.filled import FilledPages
 from corral.gfs.cache.kernel.outdated import OutdatedBytes
+from corral.gfs.cache.kernel.promised import Promised
 from corral.gfs.cache.kernel.view import KernelView
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.directory import Directory
@@ -54,7 +55,9 @@ class Inode(ExtentOwner):
         "goal_data",
         "goal_dinode",
         "grant",
+        "has_unpromised",
         "iopen",
+        "is_escrow",
         "loaded",
         "mappable",
         "metadata_transaction",
@@ -70,6 +73,7 @@ class Inode(ExtentOwner):
         "parent",
         "parent_formal",
         "payload",
+        "promised",
         "quota_blocks",
         "quota_directory",
         "quota_epoch",
@@ -116,6 +120,9 @@ class Inode(ExtentOwner):
         self.direct_opens = 0  # direct opens for reading and writing that do not count as `mappable` yet
         self.filled: FilledPages | None = None  # Before Linux 6.16, a hand-over sets this if the file `may_be_mapped`.
         self.outdated: OutdatedBytes | None = None  # This is set while pages that lack a write are dropped.
+        self.promised: Promised | None = None  # This is set while a mapping may change pages that have no blocks.
+        self.has_unpromised = False  # The kernel may have such pages from a time without a mapping.
+        self.is_escrow = False  # The mount keeps blocks for promises in this file (space/escrow.py).
         self.grant: Grant | None = None  # the newest grant, which may have been withdrawn
         self.paged_writers = 0  # opens for writing without O_DIRECT
         self.zero_dropper = 0  # While this handle is open, a write of zeros fills no hole.
@@ -243,8 +250,10 @@ class Inode(ExtentOwner):
         """The glock is about to be given up, so the cached content becomes invalid."""
         assert not self.dirty, "GFS-2"
         assert self.grant is None or not (self.grant.is_active or self.grant.weight), "GFS-38"
+        if self.promised is not None:
+            self.promised.ended()
         self.grant = None
-        self.never_shared = False
+        self.never_shared = self.has_unpromised = False
         self.view.glock_left(self.size)
         self.loaded = False
         self.payload = bytearray()

@@ -97,14 +97,15 @@ class Clones:
     async def clone_whole(self, source: int, target: int, *, kill_suidgid: bool) -> int:
         reader, writer = self._open_whole(source, target)
         volume, original, clone = self._volume, reader.inode, writer.inode
-        with await volume.changes.enter():
-            await self._empty_if_lost(writer)
-            await self._hold_whole(original, clone)
-            try:
-                await self._fill(original, writer, kill_suidgid)
-                size, shown = clone.size, self._show(clone)
-            finally:
-                self._drop(original, clone)
+        async with self._content.promises.cloning(original):
+            with await volume.changes.enter():
+                await self._empty_if_lost(writer)
+                await self._hold_whole(original, clone)
+                try:
+                    await self._fill(original, writer, kill_suidgid)
+                    size, shown = clone.size, self._show(clone)
+                finally:
+                    self._drop(original, clone)
         if shown is not None:
             await shown
         await self._sync_as_opened(writer)
@@ -245,11 +246,12 @@ class Clones:
         if not reader.inode.write_opens:  # Each step would take the file from a writer on another node.
             return True
         await self._content.releases.release(reader.inode)  # Otherwise the first hold would stop the guest for that.
-        for _ in range(CALL_HOLDS):
-            with await self._volume.changes.enter():
-                await self._empty_if_lost(writer)
-                if await self._prepare(reader.inode, writer):
-                    return True
+        async with self._content.promises.cloning(reader.inode):
+            for _ in range(CALL_HOLDS):
+                with await self._volume.changes.enter():
+                    await self._empty_if_lost(writer)
+                    if await self._prepare(reader.inode, writer):
+                        return True
         return False
 
     async def _prepare(self, source: Inode, writer: OpenHandle) -> bool:
@@ -319,17 +321,18 @@ class Clones:
             raise _unshared(f"an offset is not a multiple of {BLOCK}")
         if reader.inode.number == writer.inode.number:
             raise _unshared("source and target are the same file")
-        with await volume.changes.enter():
-            await self._enable()
-            await self._hold(reader.inode, writer.inode)
-            try:
-                length = await self._shareable(reader.inode, source_offset, writer.inode, target_offset, length)
-                if kill_suidgid:
-                    clear_suidgid(writer.inode)
-                    volume.touch(writer.inode)
-                shared = await self._clone_held(reader.inode, source_offset, writer.inode, target_offset, length)
-            finally:
-                self._drop(reader.inode, writer.inode)
+        async with self._content.promises.cloning(reader.inode, min(source_offset, SIZE_MAX), min(length, SIZE_MAX)):
+            with await volume.changes.enter():
+                await self._enable()
+                await self._hold(reader.inode, writer.inode)
+                try:
+                    length = await self._shareable(reader.inode, source_offset, writer.inode, target_offset, length)
+                    if kill_suidgid:
+                        clear_suidgid(writer.inode)
+                        volume.touch(writer.inode)
+                    shared = await self._clone_held(reader.inode, source_offset, writer.inode, target_offset, length)
+                finally:
+                    self._drop(reader.inode, writer.inode)
         await self._sync_as_opened(writer)
         return shared
 

@@ -27,8 +27,9 @@ from corral.gfs.ops.freeing import Freeing
 from corral.gfs.ops.glimpses import Glimpses
 from corral.gfs.ops.handles import Handles
 from corral.gfs.ops.kernel.lostpages import LostPages
+from corral.gfs.ops.kernel.promises import Promises
 from corral.gfs.ops.protection import refuse_change, refuse_protected
-from corral.gfs.ops.reading import Reading
+from corral.gfs.ops.reading import Reading, is_awaited
 from corral.gfs.ops.releases import Releases
 from corral.gfs.ops.sharing import Sharing
 from corral.gfs.ops.thin import Thin
@@ -90,16 +91,18 @@ class Content:
     """Moves bytes between requests, the data cache and the blocks of files."""
 
     def __init__(
-        self, volume: Volume, allocation: Allocation, handles: Handles, superblocks: Superblocks, glimpses: Glimpses
-    ) -> None:
+        self, volume: Volume, allocation: Allocation, handles: Handles, superblocks: Superblocks, glimpses: Glimpses,
+        promises: Promises,
+    ) -> None:  # fmt: skip
         self.volume: Final = volume
         self.allocation: Final = allocation
         self.handles: Final = handles
+        self.promises: Final = promises
         self._cache: Final = volume.data
         self._dirty_limit: Final = volume.data.dirty_limit
         self._kernel: Final = volume.kernel
         self._changes: Final = volume.changes
-        self.reading: Final = Reading(volume, handles)
+        self.reading: Final = Reading(volume, handles, promises)
         self.sharing: Final = Sharing(allocation, superblocks)
         self.releases: Final = Releases(self.sharing)
         self.freeing: Final = Freeing(volume, allocation, self.sharing)
@@ -245,6 +248,8 @@ class Content:
         written = await self._write_bytes(write, start, fitting) if length else 0
         if write.append and inode.glock.phase != INVALIDATING:  # A buffered call is also divided at the end of a page.
             view.request_served(is_last=length < PIECE_MIN and (direct or (offset + length) % BLOCK != 0))
+        if inode.promised is not None and written and not inode.zero_dropper:
+            self.promises.written(inode.promised, start, start + written, fills_pages=not direct)
         if written < length and direct:
             _expect_cut(write)  # The kernel makes EIO of a short write by io_uring or libaio.
             if not write.append and written < len(fitting):
@@ -269,10 +274,19 @@ class Content:
         inode.view.page_written_back()
         if end > inode.size and inode.view.too_large(inode.size):
             end = inode.size
-        for first, upto in [(start, end)] if inode.outdated is None else inode.outdated.valid(start, end):
-            part = memoryview(write.data)[first - start : upto - start]
-            if first < upto and await self._write_bytes(write, first, part) < upto - first:
-                raise self.shortage("on the device" if self._shortage[1] == ENOSPC else "within the quota")
+        promised = inode.promised
+        if promised is not None:
+            self.promises.begin_write_back(promised, start, end)
+        try:
+            for first, upto in [(start, end)] if inode.outdated is None else inode.outdated.valid(start, end):
+                part = memoryview(write.data)[first - start : upto - start]
+                if first < upto and await self._write_bytes(write, first, part) < upto - first:
+                    raise self.shortage("on the device" if self._shortage[1] == ENOSPC else "within the quota")
+                if promised is not None and first < upto and not inode.zero_dropper:
+                    self.promises.written(promised, first, upto, fills_pages=False)
+        finally:
+            if promised is not None:
+                promised.end_write_back()
         return write.length
 
     async def _write_bytes(self, write: Write, start: int, data: Buffer) -> int:
@@ -419,6 +433,7 @@ class Content:
                     if inode.zero_dropper:
                         upto, is_zero = _first_run(view[at - start : upto - start], at)
                         if is_zero:
+                            inode.has_unpromised = True
                             at = upto
                             continue
                     upto = await self.allocate(inode, at, upto)
@@ -534,7 +549,7 @@ class Content:
             space = await self.allocation.space(need, near, inode)
         try:
             spare = extents.insert_cost
-            number, count = space.allocate(min(want, space.rgrp.available - spare), goal)
+            number, count = space.allocate(min(want, space.available - spare), goal)
             extents.insert(space, first, number, count)
             inode.goal_data = number + count
             self.volume.touch(inode)
@@ -593,8 +608,8 @@ class Content:
             flags = inode.flags
             await self.before_change(inode)
             if size == inode.size:
-                if flags & fmt.LINKABLE:  # overlayfs sets the size of a copy after its capabilities.
-                    inode.flags |= flags & fmt.CAPABLE
+                if flags & fmt.CAPABLE and self.handles.is_copied_up(inode):
+                    inode.flags |= fmt.CAPABLE
                 await self.free_behind(inode, (size + BLOCK - 1) // BLOCK)
             elif inode.extents is None and size <= fmt.PAYLOAD:
                 del inode.payload[size:]
@@ -720,11 +735,6 @@ def _mark_outdated(inode: Inode, spans: list[Span]) -> int:
     if inode.outdated is None:
         inode.outdated = OutdatedBytes()
     return inode.outdated.add(spans)
-
-
-def is_awaited(inode: Inode) -> bool:
-    """Returns whether a notification of the kernel may be waiting for a write or a truncation of this file."""
-    return inode.glock.phase == INVALIDATING or bool(inode.view.notifying)
 
 
 def clear_suidgid(inode: Inode) -> None:

@@ -23,6 +23,7 @@ from corral.api.gfs import (
     Changes,
     Entry,
     Opened,
+    is_mappable,
 )
 from corral.base.capabilities import Capability
 from corral.base.time import FOREVER, MILLISECOND, SECOND, Instant
@@ -33,12 +34,13 @@ from corral.gfs.disk.format import CAPABLE
 from corral.gfs.locking.changes import OPEN
 from corral.gfs.locking.glock import EX, IO, RUNNING, SH, WRITING
 from corral.gfs.ops.accesstimes import note_access
-from corral.gfs.ops.content import SIZE_MAX, Content, clear_suidgid, is_awaited
+from corral.gfs.ops.content import SIZE_MAX, Content, clear_suidgid
 from corral.gfs.ops.executables import EXECUTABLE, Executables
 from corral.gfs.ops.handles import COPIES_UP
 from corral.gfs.ops.holes import clear
 from corral.gfs.ops.names import Names
 from corral.gfs.ops.protection import check_owner, refuse_change, refuse_protected
+from corral.gfs.ops.reading import is_awaited
 from corral.gfs.ops.reserve import reserve
 from corral.gfs.space.quota.errors import DirectoryFull
 from corral.gfs.space.shortage import with_room
@@ -83,6 +85,12 @@ class FileOperations:
                     await self.content.set_size(inode, 0)
             except BaseException as error:
                 await self.release(opened.handle)  # the kernel does not receive this handle, so it will not release it
+                raise error
+        if inode.has_unpromised and is_mappable(flags, direct=opened.direct):
+            try:
+                await self.content.promises.opened(inode)
+            except BaseException as error:
+                await self.release(opened.handle)
                 raise error
         if self.volume.changes.level != OPEN and inode.write_opens:
             await self._give_up(inode, opened.handle)
@@ -166,6 +174,8 @@ class FileOperations:
             self.glimpses.closed(found)
         inode = self.handles.remove(handle)
         if inode is not None:
+            if inode.promised is not None:
+                self.content.promises.closed(inode)
             if inode.uses_shown:
                 self.executables.closed(inode)
             if inode.glock.queue and not inode.write_opens:

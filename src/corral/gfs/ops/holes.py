@@ -99,6 +99,8 @@ async def _step(content: Content, inode: Inode, offset: int, at: int, end: int, 
             head = min(end, offset + -offset % BLOCK)
             await _write_zeros(content, inode, extents, offset, head)
             await _write_zeros(content, inode, extents, max(head, last * BLOCK), end)
+            if punch and offset <= (last - 1) * BLOCK < end < last * BLOCK:  # The kernel keeps this page of a new hole.
+                content.promises.lend(inode, end - 1, end)
             return end
         await volume.walk_to(extents, block)
         logical, physical, count, written = extents.find(block)

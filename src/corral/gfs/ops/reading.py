@@ -7,18 +7,23 @@ Invariant GFS-171: the blocks of a read-ahead enter the cache only if their file
 its glock, since the read-ahead began.
 """
 
-from errno import EISDIR
+from errno import EDQUOT, EISDIR
+from functools import partial
 from operator import itemgetter
 from typing import Final, final
 
+from corral.api.mappings import Unpromised
 from corral.gfs.cache.data import CHUNK, CHUNK_BLOCKS, FileData, Stream
 from corral.gfs.cache.inode import Inode
+from corral.gfs.cache.kernel.sweep import PAGE
 from corral.gfs.disk.device import PARALLEL, Device, Piece
 from corral.gfs.disk.extentnode import Extent
 from corral.gfs.disk.format import BLOCK, BlockDamaged
-from corral.gfs.locking.glock import EX, IDLE, SH
+from corral.gfs.locking.glock import EX, IDLE, INVALIDATING, SH
 from corral.gfs.ops.handles import Handles
+from corral.gfs.ops.kernel.promises import Promises
 from corral.gfs.ops.kernel.sizedreads import SizedReads
+from corral.gfs.space.shortage import with_room
 from corral.gfs.volume import Volume
 
 READ_AHEAD: Final = 256  # blocks: 1 MiB
@@ -26,15 +31,22 @@ AHEAD_MAX: Final = 8 * READ_AHEAD  # The mount reads at most so many blocks ahea
 AHEAD_SHARE: Final = 4  # Below that limit, it reads one block ahead for every so many that the reader has read.
 STREAM_MIN: Final = 64 << 10  # A read of so many bytes before the end of a file is probably followed by another.
 
+# A read that lacks space for a promise raises Unpromised. Its next attempt insists on space, or gets lent pages.
+FIRST: Final = 0
+INSISTING: Final = 1
+BORROWING: Final = 2
+
 _NOTHING: Final[list[memoryview]] = []
 
 
 @final
 class Reading:
-    def __init__(self, volume: Volume, handles: Handles) -> None:
+    def __init__(self, volume: Volume, handles: Handles, promises: Promises) -> None:
         self.volume: Final = volume
         self._cache: Final = volume.data
         self._kernel: Final = volume.kernel
+        self._promises: Final = promises
+        self._inode_of: Final = handles.inode_of
         self._sized_reads: Final = SizedReads(volume)
         self._ahead = 0  # This counts the read-aheads under way, of all files.
         # Bound once, because every read uses them.
@@ -42,7 +54,9 @@ class Reading:
         self._try_hold_io: Final = volume.locks.try_hold_io
         self._drop: Final = volume.locks.drop
 
-    async def read(self, ino: int, handle: int, offset: int, size: int, *, paged: bool = False) -> list[memoryview]:
+    async def read(
+        self, ino: int, handle: int, offset: int, size: int, *, paged: bool = False, attempt: int = FIRST
+    ) -> list[memoryview]:
         found = self._handle(handle)
         inode = found.inode if found is not None else self.volume.inodes.known(ino)
         glock, view = inode.glock, inode.view
@@ -88,13 +102,53 @@ class Reading:
                 if inode.is_directory:
                     raise OSError(EISDIR, "is a directory")
                 parts = [memoryview(bytes(inode.payload[offset:end]).ljust(end - offset, b"\0"))]
+            elif not direct and (inode.mappable or inode.direct_opens):
+                is_own = self._promises.needs_none(inode, offset, end)
+                is_covered = is_own or await self._cover(inode, offset, end, attempt)
+                parts = await self._read_blocks(inode, offset, end)
+                if not is_covered:
+                    self._promises.lend(inode, offset, end)
             else:
+                inode.has_unpromised |= not direct
                 parts = await self._read_blocks(inode, offset, end)
             if not direct and glock.phase == IDLE and not view.raising and self._kernel.size_too_small(inode):
                 self._kernel.raise_size(inode)  # after this reply, which unlocks the page
             return parts
         finally:
             self._drop(glock, state)
+
+    async def _cover(self, inode: Inode, offset: int, end: int, attempt: int) -> bool:
+        try:
+            await self._promises.cover(inode, offset, end, insists=attempt == INSISTING)
+        except Unpromised as error:
+            if attempt != BORROWING:
+                raise error
+            return False
+        return True
+
+    async def read_unpromised(
+        self, ino: int, handle: int, offset: int, size: int, *, is_mapped: bool
+    ) -> list[memoryview]:
+        """Implements `corral.api.mappings.Promising`. Only the read of a single page waits for space, because a recall
+        could wait for the other pages of a longer one. After an error, the kernel reads its page alone."""
+        if not is_mapped:
+            return await self.read(ino, handle, offset, size, paged=True, attempt=BORROWING)
+        insist = partial(self._insist, ino, handle, offset, size)
+        if size > PAGE:
+            return await insist()
+        try:
+            return await with_room(self.volume, insist, paged=True)
+        except Unpromised as error:
+            if error.errno != EDQUOT:
+                raise error
+        await self._promises.recall()
+        return await insist()
+
+    async def _insist(self, ino: int, handle: int, offset: int, size: int) -> list[memoryview]:
+        """Waits for the end of a freeze, as a write does."""
+        inode = self._inode_of(ino, handle)
+        with await self.volume.changes.enter(inode.number, paged=True, urgent=is_awaited(inode)):
+            return await self.read(ino, handle, offset, size, paged=True, attempt=INSISTING)
 
     async def _void_earlier_replies(self, inode: Inode, state: int) -> None:
         """Makes earlier replies void. Otherwise an earlier size could cut off a part of the pages that this read
@@ -224,6 +278,11 @@ async def read_runs(device: Device, runs: list[Extent]) -> list[memoryview]:
         if not physical:
             pieces.append((logical, memoryview(bytes(count * BLOCK))))
     return [content for _, content in sorted(pieces, key=itemgetter(0))]
+
+
+def is_awaited(inode: Inode) -> bool:
+    """Returns whether a notification of the kernel may be waiting for a request that keeps pages of this file busy."""
+    return inode.glock.phase == INVALIDATING or bool(inode.view.notifying)
 
 
 def cut_to(parts: list[memoryview], skip: int, size: int) -> list[memoryview]:

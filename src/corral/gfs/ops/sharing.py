@@ -135,10 +135,10 @@ class Sharing:
             space = await self.allocation.space_for_run(high - low, spare, goal, None)
             if space is None:
                 low, high = first, min(end, high)
-                space = await self.allocation.space(1 + spare, goal, None)
+                space = await self.allocation.space(1 + spare, goal, None, writer=inode)
             try:
                 own = space.for_inode(inode)
-                number, count = own.allocate_unit(min(high - low, space.rgrp.available - spare), inode.goal_data, 0)
+                number, count = own.allocate_unit(min(high - low, space.available - spare), inode.goal_data, 0)
                 low = min(first, high - count)
                 inode.goal_data = number + count
                 if family is None:
@@ -200,8 +200,8 @@ class Sharing:
         shift = physical - logical
         references = (await families.run_of(family, block + shift))[1]
         if references == 1 and inode.flags & PARKS:  # A part of the run may be parked.
-            await families.divide(family, physical)
-            await families.divide(family, physical + count)
+            await families.divide(family, physical, inode)
+            await families.divide(family, physical + count, inode)
         low, high, runs = family.counts.span_alike(block + shift, physical, physical + count)
         if references > 1:
             return min(high - shift, logical + count)
@@ -441,7 +441,7 @@ class Sharing:
         logical, physical, _, _ = extents.find(block)
         if not extents.is_shared(block):
             return
-        await families.divide(family, physical + block - logical)
+        await families.divide(family, physical + block - logical, inode)
         if logical == block:
             return
         await self.volume.journal.wait_for_room()

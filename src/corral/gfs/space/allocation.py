@@ -22,6 +22,7 @@ from corral.gfs.disk.meta import Meta
 from corral.gfs.disk.rgrp import WINDOW, Rgrp
 from corral.gfs.locking.glock import EX, SH
 from corral.gfs.space.aside import Aside, Wish
+from corral.gfs.space.escrow import Escrow
 from corral.gfs.space.fullgroups import FullGroups
 from corral.gfs.space.quota.admission import NO_INTENTS, Admission
 from corral.gfs.space.quota.table import Table
@@ -46,6 +47,7 @@ class Allocation:
         self.volume: Final = volume
         self.totals: Final = totals
         self.quotas: Final = Admission(volume, Table(volume, self._space))
+        self.escrow: Final = Escrow(volume)
         self.freed: Callable[[Rgrp, int, int], None] | None = None  # This is called for each durable release.
         self._full: Final = FullGroups(volume, self.count, self.hold_sound)
         self._loaded: OrderedDict[int, Rgrp] = OrderedDict()  # by index; the group to be examined next comes first
@@ -187,18 +189,36 @@ class Allocation:
         return True
 
     async def space(
-        self, need: int, goal: int, inode: Inode | None, intents: list[Intent] = NO_INTENTS, *, waits: bool = False
-    ) -> "HeldGroups":
+        self, need: int, goal: int, inode: Inode | None, intents: list[Intent] = NO_INTENTS, *, waits: bool = False,
+        writer: Inode | None = None,
+    ) -> "HeldGroups":  # fmt: skip
         """Holds a group with `need` free blocks, near block `goal` if there are any. `inode`: the file that gets the
         blocks. `intents`: what else the step does to quotas. Raises ENOSPC if there is no such group, and the errors of
         `Admission.admit`. `waits` is for an operation that shortage.py does not repeat: it waits briefly for the
-        deletions of this mount."""
+        deletions of this mount. `writer`: the file whose write needs the blocks, if they are not charged to it."""
         ticket = await self.quotas.admit(inode, need, intents) if self.volume.has_quotas else None
         try:
+            if _may_draw(writer or inode):
+                return (await self._space_or_escrow(need, goal, inode)).under(ticket)
             return (await self._space(need, goal, inode, waits)).under(ticket)
         except BaseException:
             _cancel(ticket)
             raise
+
+    async def _space_or_escrow(self, need: int, goal: int, inode: Inode | None) -> "HeldGroups":
+        """Finds the blocks for the write-back of promised pages (GFS-195)."""
+        try:
+            return await self._space(need, goal, inode, False)
+        except OSError as error:
+            if error.errno != ENOSPC:
+                raise
+            failure = error
+        file = await self.escrow.hold(need)
+        if file is None:
+            raise failure
+        space = HeldGroups(self.volume, self, [], inode)
+        space.escrow = file
+        return space
 
     def space_nowait(self, need: int, goal: int, inode: Inode) -> "HeldGroups | None":
         """Does what `space` does if the group of `goal` can be used at once, as for most writes that extend a file.
@@ -385,6 +405,8 @@ class Allocation:
                 return HeldGroups(volume, self, [rgrp], inode)
         ticket = await self.quotas.admit(inode, 0, NO_INTENTS) if volume.has_quotas else None
         try:
+            if nodes and not number and _may_draw(inode):
+                return (await self._space_or_escrow(nodes, inode.number, inode)).under(ticket)
             if nodes:
                 return (await self._space_with(nodes, inode.number, inode, number, False)).under(ticket)
             return (await self._space_of([number] if number else [], inode)).under(ticket)
@@ -490,6 +512,10 @@ def _cancel(ticket: Ticket | None) -> None:
         ticket.cancel()
 
 
+def _may_draw(inode: Inode | None) -> bool:
+    return inode is not None and inode.promised is not None and inode.promised.may_draw
+
+
 def _is_ready(rgrp: Rgrp) -> bool:
     return bool(rgrp.damaged) or (rgrp.loaded and rgrp.glock.state == EX)
 
@@ -497,15 +523,17 @@ def _is_ready(rgrp: Rgrp) -> bool:
 @final
 class HeldGroups:
     """Resource groups held in EX for one step of an operation, which takes blocks from the first group and can free
-    blocks of all of them. Ends with `done`."""
+    blocks of all of them. Ends with `done`. If `escrow` is set, the step holds that file instead, and takes its
+    blocks."""
 
-    __slots__ = ("_allocation", "_inode", "_ticket", "_volume", "rgrp", "rgrps")
+    __slots__ = ("_allocation", "_inode", "_ticket", "_volume", "escrow", "rgrp", "rgrps")
 
     def __init__(self, volume: Volume, allocation: Allocation, rgrps: list[Rgrp], inode: Inode | None) -> None:
         self._volume = volume
         self._ticket: Ticket | None = None
         self._allocation = allocation
         self._inode = inode  # its `blocks` counts the blocks taken and freed
+        self.escrow: Inode | None = None
         self.rgrps = rgrps
         if rgrps:
             self.rgrp = rgrps[0]
@@ -518,8 +546,14 @@ class HeldGroups:
     def for_inode(self, inode: Inode | None) -> "HeldGroups":
         """Returns the same held groups for the blocks of another inode, or of none. The result needs no `done`."""
         other = HeldGroups(self._volume, self._allocation, self.rgrps, inode)
-        other.rgrp = self.rgrp
+        other.escrow = self.escrow
+        if self.rgrps:
+            other.rgrp = self.rgrp
         return other
+
+    @property
+    def available(self) -> int:
+        return self.rgrp.available if self.escrow is None else self._allocation.escrow.files[self.escrow]
 
     def add(self, meta: Meta) -> None:
         self._volume.journal.add(meta)
@@ -527,17 +561,27 @@ class HeldGroups:
     def allocate(self, want: int, goal: int) -> tuple[int, int]:
         """One run of data blocks, as long as possible up to `want`: its first block and its length. Raises ENOSPC if
         the group is full. A quota may shorten the run."""
-        if want >= LONG:
+        if want >= LONG and self.escrow is None:
             want = self._allocation.leave_margin(self.rgrp, want)
         if self._ticket is not None:
             want = self._ticket.shorten(want)
+        if self.escrow is not None:
+            return self._draw(self.escrow, want)
         return self._record(self.rgrp, *self.rgrp.allocate(want, goal))
 
     def allocate_unit(self, want: int, goal: int, window: int) -> tuple[int, int]:
         """Does the same with the placement of `Rgrp.allocate_unit`."""
         if self._ticket is not None:
             want = self._ticket.shorten(want)
+        if self.escrow is not None:
+            return self._draw(self.escrow, want)
         return self._record(self.rgrp, *self.rgrp.allocate_unit(want, goal, window))
+
+    def _draw(self, file: Inode, want: int) -> tuple[int, int]:
+        number, count = self._allocation.escrow.take(file, want)
+        if self._inode is not None:
+            self._inode.blocks += count
+        return number, count
 
     def take_aside(self, aside: Aside, count: int) -> int:
         """Takes blocks that were put aside in one of the held groups, and returns the first."""
@@ -598,5 +642,7 @@ class HeldGroups:
     def done(self) -> None:
         if self._ticket is not None:
             self._ticket.end()
+        if self.escrow is not None:
+            self._volume.drop(self.escrow, EX)
         for rgrp in self.rgrps:
             self._volume.locks.drop(rgrp.glock, EX)

@@ -236,12 +236,12 @@ class Families:
             raise self.damage(BlockDamaged(family.number, f"does not count the shared block {number}"))
         return run
 
-    async def divide(self, family: Family, number: int) -> None:
-        """Lets no run reach across the start of block `number`. Raises ENOSPC."""
+    async def divide(self, family: Family, number: int, writer: Inode | None = None) -> None:
+        """Lets no run reach across the start of block `number`. Raises ENOSPC. `Allocation.space` explains `writer`."""
         start, references, _ = await self.find(family, number)
         if not references or start == number:
             return
-        space = await self.space_for(family.counts.cost(number, 1), family.number, None)
+        space = await self.space_for(family.counts.cost(number, 1), family.number, None, writer)
         try:
             family.counts.carve(self.for_counts(space), start, number)
             self.volume.journal.add(family)
@@ -250,10 +250,12 @@ class Families:
 
     # --- blocks for one step -----------------------------------------------------------------------------------------
 
-    async def space_for(self, nodes: int, goal: int, inode: Inode | None) -> HeldGroups | None:
+    async def space_for(
+        self, nodes: int, goal: int, inode: Inode | None, writer: Inode | None = None
+    ) -> HeldGroups | None:
         """Waits for room in the transaction, and holds a group for so many nodes, if any. Raises ENOSPC."""
         await self.volume.journal.wait_for_room()
-        return await self.allocation.space(nodes, goal, inode) if nodes else None
+        return await self.allocation.space(nodes, goal, inode, writer=writer) if nodes else None
 
     async def space_of(self, numbers: list[int], inode: Inode | None) -> HeldGroups | None:
         """Waits for room in the transaction, and holds the groups of these blocks, if any. A file that gives up shared

@@ -1,8 +1,8 @@
 """Records the pages that a mapping has changed and that the mount could not store.
 
-The kernel sends no request when a program changes a mapped page, so a full disk or quota shows only at the write-back.
-The kernel reports that error to the next msync, fsync or close. Many programs make no such call or ignore its result,
-so the operator is notified too.
+The kernel sends no request when a program changes a mapped page, so an immutable flag or a damaged block shows only at
+the write-back. promises.py prevents that for a lack of space. The kernel reports the error to the next msync, fsync or
+close. Many programs make no such call or ignore its result, so the operator is notified too.
 
   GFS-95  A page that is written back is stored, or its loss is reported to the kernel, the log and health.
 """

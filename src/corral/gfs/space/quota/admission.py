@@ -11,6 +11,7 @@ Invariants:
   GFS-64  A step is refused only if it would do so.
 """
 
+from collections.abc import Mapping
 from contextlib import suppress
 from errno import EDQUOT, EXDEV
 from typing import Final, final
@@ -27,6 +28,8 @@ from corral.gfs.volume import Volume
 
 OWING_MAX: Final = 4096  # So many inodes wait for a late charge. Any further one is charged with its next step.
 NO_INTENTS: Final[list[Intent]] = []
+
+Beside = Mapping[int, int] | None
 
 
 @final
@@ -92,15 +95,21 @@ class Admission:
             inode.quota_directory = directory
             ticket.end()
 
-    async def require(self, inode: Inode, blocks: int) -> None:
-        """Raises EDQUOT unless the inode can get so many blocks now."""
-        ticket = await self.admit(inode, blocks, NO_INTENTS)
-        if ticket is not None:
-            ticket.cancel()
+    async def require(self, inode: Inode, blocks: int, beside: Beside = None) -> bool:
+        """Raises EDQUOT unless the inode can get so many blocks now, `beside` so many others by key. Returns whether a
+        limit applies."""
+        ticket = await self.admit(inode, blocks, NO_INTENTS, beside)
+        if ticket is None:
+            return False
+        is_limited = ticket.is_limited
+        ticket.cancel()
+        return is_limited
 
     # --- tickets -----------------------------------------------------------------------------------------------------
 
-    async def admit(self, inode: Inode | None, need: int, intents: list[Intent]) -> Ticket | None:
+    async def admit(
+        self, inode: Inode | None, need: int, intents: list[Intent], beside: Beside = None
+    ) -> Ticket | None:
         """Admits a step with these intents that takes `need` blocks, of which a new inode gets its own and `inode`
         the others. Returns None if there is nothing to charge. Raises EDQUOT or EXDEV."""
         volume = self._volume
@@ -108,7 +117,7 @@ class Admission:
             return None
         tally = self._pin_nowait() or await self._pin()
         if tally.state == ON and not _is_inexact(intents):
-            ticket = Ticket(volume, tally, self._covered, inode, need, intents)
+            ticket = Ticket(volume, tally, self._covered, inode, need, intents, beside)
             if not ticket.lacking():
                 ticket.begin()
                 return ticket
@@ -117,12 +126,12 @@ class Admission:
             self._ended_epoch = tally.epoch
             return None
         try:
-            return await self._admit_with_table(inode, need, intents)
+            return await self._admit_with_table(inode, need, intents, beside)
         except OSError as error:
             if error.errno != EDQUOT or not volume.expects_space:
                 raise
         await volume.wait_for_space()
-        return await self._admit_with_table(inode, need, intents)
+        return await self._admit_with_table(inode, need, intents, beside)
 
     def _pin_nowait(self) -> Tally | None:
         tally = self._tally
@@ -142,7 +151,9 @@ class Admission:
         volume.locks.share(tally.inode.glock)
         return tally
 
-    async def _admit_with_table(self, inode: Inode | None, need: int, intents: list[Intent]) -> Ticket | None:
+    async def _admit_with_table(
+        self, inode: Inode | None, need: int, intents: list[Intent], beside: Beside
+    ) -> Ticket | None:
         volume, table = self._volume, self.table
         head = await table.hold(EX)
         try:
@@ -154,7 +165,7 @@ class Admission:
                     tally.learn(head)
                     volume.touch(tally.inode)
                 if tally.state == ON:
-                    ticket = await self._renew(tally, inode, need, intents)
+                    ticket = await self._renew(tally, inode, need, intents, beside)
             finally:
                 if ticket is None:
                     volume.drop(tally.inode, EX)
@@ -164,11 +175,13 @@ class Admission:
         finally:
             table.drop(EX)
 
-    async def _renew(self, tally: Tally, inode: Inode | None, need: int, intents: list[Intent]) -> Ticket:
+    async def _renew(
+        self, tally: Tally, inode: Inode | None, need: int, intents: list[Intent], beside: Beside
+    ) -> Ticket:
         """Gets the room that the tally lacks for a step. The table and the tally are held in EX."""
         if _is_inexact(intents):
             raise OSError(EXDEV, "the two directories belong to different quotas")
-        ticket = Ticket(self._volume, tally, self._covered, inode, need, intents)
+        ticket = Ticket(self._volume, tally, self._covered, inode, need, intents, beside)
         if len(tally.entries) + len([key for key in ticket.demands if key not in tally.entries]) > ENTRIES_MAX:
             await self.table.merge_all(tally)
         for key in ticket.lacking():
@@ -241,7 +254,7 @@ def _fits(record: Record, demand: Demand) -> bool:
     """Returns whether the demand fits below the limits, even if all slots use what they were promised."""
     blocks = record.blocks + record.promised_blocks + demand.blocks
     files = record.files + record.promised_files + demand.files
-    if demand.blocks > 0 and 0 < record.limit_blocks < blocks:
+    if demand.blocks > 0 and 0 < record.limit_blocks < blocks - demand.grace:
         return False
     return not (demand.files > 0 and 0 < record.limit_files < files)
 

@@ -4,10 +4,12 @@ A step is charged by difference. A dinode records the blocks for which it is cha
 from before the step. So the code of a step changes `blocks`, `uid`, `gid` or `quota_directory`, and counts nothing.
 """
 
+from collections.abc import Mapping
 from typing import Final, final
 
 from corral.gfs.cache.inode import Inode
-from corral.gfs.cache.quota import DIRECTORY, EVERY_DIRECTORY, Tally, keys_of
+from corral.gfs.cache.kernel.promised import ANY
+from corral.gfs.cache.quota import DIRECTORY, EVERY_DIRECTORY, UNLIMITED, Tally, keys_of
 from corral.gfs.locking.glock import SH
 from corral.gfs.volume import Volume
 
@@ -30,22 +32,26 @@ class Intent:
 
 @final
 class Demand:
-    """The change of one key's use by a step. The step is refused at the limit only if `is_checked` is set."""
+    """The change of one key's use by a step. The step is refused only if `is_checked` is set, and at `grace`
+    blocks beyond the limit."""
 
     def __init__(self) -> None:
         self.blocks = 0
         self.files = 0
         self.is_checked = False
+        self.grace = 0
 
 
 @final
 class Ticket:
     """The admission of one step, which takes `need` blocks for `inode` and has these intents. From `begin` to `end`,
-    the tally is pinned. `covered` has the numbers of all inodes of this mount that a ticket will charge."""
+    the tally is pinned. `covered` has the numbers of all inodes of this mount that a ticket will charge. The
+    blocks must fit `beside` so many others, by key."""
 
     def __init__(
-        self, volume: Volume, tally: Tally, covered: set[int], inode: Inode | None, need: int, intents: list[Intent]
-    ) -> None:
+        self, volume: Volume, tally: Tally, covered: set[int], inode: Inode | None, need: int, intents: list[Intent],
+        beside: Mapping[int, int] | None,
+    ) -> None:  # fmt: skip
         self.demands: Final[dict[int, Demand]] = {}
         self.run = 1  # So many of the admitted blocks are meant for one run of data.
         self._volume: Final = volume
@@ -62,9 +68,13 @@ class Ticket:
         if inode is not None and inode.quota_epoch == tally.epoch:
             keys = keys_of(inode.uid, inode.gid, inode.quota_directory)
             self._before.append((inode, keys))
-            if need > 0:
+            grace = 0 if inode.promised is None else inode.promised.grace
+            if need > 0 and grace != ANY:  # GFS-195
                 self._limiting = _limiting(keys, exempt=by_root or not inode.uid)
             self._demand(keys, inode.blocks + need - inode.quota_blocks, 0, self._limiting)
+            for key in self._limiting if grace or beside else ():
+                self.demands[key].grace = grace
+                self.demands[key].blocks += beside.get(key, 0) if beside else 0
 
     def _intend(self, intent: Intent) -> None:
         inode, tally = intent.inode, self._tally
@@ -101,6 +111,11 @@ class Ticket:
             if entry is None or not entry.has_room(demand.blocks, demand.files):
                 keys.append(key)
         return keys
+
+    @property
+    def is_limited(self) -> bool:
+        """Returns whether a limit applies to the blocks of the step, after `begin`."""
+        return any(self._tally.entries[key].room_blocks != UNLIMITED for key in self._limiting)
 
     def begin(self) -> None:
         """Sets the demanded room aside, because other steps may be admitted while this one waits for its groups."""
