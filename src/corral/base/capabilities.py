@@ -72,6 +72,7 @@ class Capability(Enum):
     REPLICA_CHECKS = "0.5.0", "receivers check their points, and an old site is refused", "`State.cluster` is not None"
     ABORT_DOUBTS = "0.6.0", "an unconfirmed abort is no fence", "`KeyQuestion.doubts` is not None"
     SIGNATURE = "0.6.0", "Proxmox VE sees that a LUN is in use", "a byte in the value of the lock `disk proof`"
+    SILENT_FIRST = "0.6.0", "a network fault that has passed does not hide the next one", "the flag SILENT_FIRST"
 
     def __init__(self, since: str, brings: str, sign: str) -> None:
         self.since = since

@@ -59,7 +59,17 @@ from corral.cman.suspects.find import suspect_of
 from corral.cman.suspects.links import ShakyLinks
 from corral.cman.suspects.returns import Returns
 from corral.cman.timing import Timing
-from corral.cman.wire import EPOCH_JUMP_MAX, EPOCH_MAX, FORGOTTEN, HANGING, QUIET, SUSPECTS, WILLING, Heartbeat
+from corral.cman.wire import (
+    EPOCH_JUMP_MAX,
+    EPOCH_MAX,
+    FORGOTTEN,
+    HANGING,
+    QUIET,
+    SILENT_FIRST,
+    SUSPECTS,
+    WILLING,
+    Heartbeat,
+)
 
 HISTORY: Final = 256  # counters whose sending time is kept; an echo of an older one is ignored
 UP_MAX: Final = 64  # nodes in one heartbeat's list
@@ -493,7 +503,7 @@ class HeartbeatEngine:
         return has_changed
 
     def _own_flags(self) -> int:
-        return self.flags | SUSPECTS | self._hanging | (QUIET if self.quiet else 0)
+        return self.flags | SUSPECTS | SILENT_FIRST | self._hanging | (QUIET if self.quiet else 0)
 
     def _connectivity(self) -> ConnectivityChanged:
         up, silent, shaky = self.up, frozenset(self._bad.silent), frozenset(self._bad.shaky)

@@ -23,6 +23,7 @@ CHANGES: Final = 64  # knows the fields of the quorum record from `number` on, a
 PATIENT: Final = 128  # lets a coordinator wait up to `rejoin` for late members (Capability.LATE_MEMBERS)
 EXPLAINS: Final = 256  # sends and follows the message KeptOut (Capability.KEPT_OUT)
 SUSPECTS: Final = 512  # only in a Heartbeat: reports bad links, and follows the reports (Capability.SUSPECTS)
+SILENT_FIRST: Final = 1024  # only in a Heartbeat: links that are silent now outweigh earlier faults
 
 # Reasons in a Nack, the refusal of a Prepare.
 PROMISED: Final = 1  # a higher epoch, which the Nack carries
@@ -49,7 +50,7 @@ class Heartbeat(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
     up: tuple[NodeId, ...]  # the nodes to which the sender has a link
     accepted: ViewId  # the newest view that the sender has accepted
     installed: ViewId  # the newest view that it has installed
-    flags: int  # the flags of the sender, from WILLING to SUSPECTS
+    flags: int  # the flags of the sender, from WILLING to SILENT_FIRST
     # the time from the arrival of `ack` to this heartbeat, from which the receiver knows the round-trip time; 0: not
     # measured
     held_us: int = 0

@@ -61,6 +61,25 @@ def test_plant_no_node_follows_the_reports(patch):
     patch.setattr(heartbeat, "SUSPECTS", 0)
 
 
+@pytest.mark.parametrize(("links", "goes"), [([(2, 3)], 3), ([(2, 1), (2, 3)], 2)])
+def test_a_blip_of_the_coordinator_does_not_add_it_to_the_cost_of_the_next_fault(links, goes):
+    async def story(sim):
+        cluster = await working(sim, 5)
+        blip = sim.network.partition(["n1"], ["n2", "n3", "n4", "n5"])
+        await cluster.wait(1)
+        sim.network.heal(blip)
+        await cluster.wait(2)
+        assert cluster.node(4).parts.recovery.suspect == 1
+        cluster.protect([number for number in cluster.numbers if number != goes])
+        for one, other in links:
+            sim.network.partition([f"n{one}"], [f"n{other}"])
+            await cluster.wait(1.9)
+        await cluster.wait(10)
+        assert {*cluster.numbers} - {*cluster.node(4).view.nodes} == {goes}
+
+    harness.run(1, story)
+
+
 def test_of_two_participants_without_a_session_the_one_whose_port_loses_heartbeats_goes():
     async def story(sim):
         cluster = await working(sim, 3)

@@ -7,7 +7,8 @@
 
 The port loses packets, flaps, delays them, limits their rate, drops the large ones, or reaches only some nodes.
 Meanwhile its own node may reboot. Another one may join, restart or lose its power, if the rest is still a quorum
-without the bad one.
+without the bad one. In some runs only one link is bad. In half of them, a fault of another port has just passed, so
+that the reports may still point to a node that is healthy now.
 """
 
 from collections import Counter
@@ -47,7 +48,7 @@ class Cabled:
 
     def protect(self, numbers):
         self.healthy = {number: self.machine(number).running("worker") for number in numbers}
-        self.spared |= {self.node(number).me for number in numbers}
+        self.spared = {self.node(number).me for number in numbers}
         self.served_at = dict.fromkeys(numbers, self.sim.now)
 
     async def wait(self, seconds):
@@ -106,12 +107,13 @@ class CabledFiles(Cabled, keyed.KeyedFiles):
 
 
 class Port:
-    """The port of one node. Each fault is a coroutine that goes on until it is cancelled."""
+    """The port of one node, or only its links to `peers`. Each fault is a coroutine that goes on until it is
+    cancelled."""
 
-    def __init__(self, cluster, number):
+    def __init__(self, cluster, number, peers=()):
         self.sim, self.rng = cluster.sim, cluster.sim.rng
         self.name = f"n{number}"
-        self.others = [f"n{other}" for other in cluster.numbers if other != number]
+        self.others = [f"n{other}" for other in peers or cluster.numbers if other != number]
         self.laid = []
 
     def lay(self, rule, others=None, ways=("in", "out", "both", "both")):
@@ -128,6 +130,9 @@ class Port:
 
     async def pause(self, low, high):
         await self.sim.wait_until(self.sim.now + int(self.rng.uniform(low, high) * SECOND))
+
+    async def is_down(self):
+        self.lay(Cut())
 
     async def loses(self):
         self.lay(Loss(self.rng.choice((0.1, 0.2, 0.3, 0.3, 0.5, 0.7))))
@@ -195,20 +200,41 @@ async def reboot(cluster, number):
     machine.boot()
 
 
+async def passing_fault(cluster):
+    """A port is bad for a moment, usually too short for a fence. Returns its node, while its links still count
+    as bad."""
+    sim, rng = cluster.sim, cluster.sim.rng
+    number = rng.choice((1, 1, 2, rng.choice(cluster.numbers)))
+    cluster.protect([other for other in cluster.numbers if other != number])
+    port = Port(cluster, number)
+    await rng.choice((port.is_down, port.is_down, port.delays, port.loses))()
+    await cluster.wait(rng.uniform(0.3, rng.choice((0.8, 0.8, 2))) * DETECT / SECOND)
+    port.repair()
+    sim.note(f"the port of n{number} is sound again")
+    await cluster.wait(3 * DETECT / SECOND)
+    await cluster.until(cluster.works, 12 * RECOVER // SECOND, "the nodes do not work again after a passing fault")
+    await cluster.wait(rng.uniform(0, RECOVER / SECOND))
+    return number
+
+
 async def play(cluster):
     """Returns the counts of the run, when the port is repaired and all nodes work again."""
     sim, rng, numbers = cluster.sim, cluster.sim.rng, cluster.numbers
     await cluster.until(cluster.works, 60, "the cluster did not form")
-    bad = rng.choice((1, 1, 2, rng.choice(numbers)))
+    former = await passing_fault(cluster) if rng.random() < 0.5 else 0
+    bad = rng.choice([each for each in (1, 1, 2, rng.choice(numbers)) if each != former])
     event = rng.choice(("", "joins", "restarts", "fails")) if len(numbers) > 4 else ""
     other = rng.choice([each for each in (1, 2, rng.choice(numbers)) if each != bad]) if event else 0
     healthy = [number for number in numbers if number not in (bad, other)]
+    is_one_link = rng.random() < (0.5 if former else 0.2)
+    far_ends = [healthy.pop(rng.randrange(len(healthy)))] if is_one_link else []
     cluster.protect(healthy)
     if event == "joins":
         cluster.machine(other).power_cut()
         await cluster.wait(5)
     await cluster.wait(2 * rng.random())
-    port, kind = Port(cluster, bad), rng.choice((*FAULTS, "reaches_some", "reaches_some"))
+    port = Port(cluster, bad, far_ends)
+    kind = rng.choice((*FAULTS, *(8 * ["is_down"] if is_one_link else 2 * ["reaches_some"])))
     fault = port.reaches_some(healthy) if kind == "reaches_some" else getattr(port, kind)()
     tasks = [sim.loop.create_task(fault)]
     await cluster.wait(rng.uniform(0, rng.choice((0.3, 3, 30))))
@@ -223,6 +249,7 @@ async def play(cluster):
     port.repair()
     await cluster.until(cluster.works, 12 * RECOVER // SECOND, "the nodes do not work again after the repair")
     counts = Counter({kind: 1, f"another node {event or 'stays'}": 1})
+    counts["after a passing fault"], counts["only one link is bad"] = int(former > 0), int(is_one_link)
     counts["fencings of the bad node"] = sum(each.node == bad for each in cluster.oracle.fenced)
     counts["a healthy node stops for over `recover`"] = int(cluster.longest_stop > RECOVER)
     counts["a healthy node waits for over three times `recover`"] = int(cluster.longest_wait > 3 * RECOVER)

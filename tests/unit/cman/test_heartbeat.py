@@ -28,7 +28,7 @@ from corral.cman.heartbeat import HeartbeatEngine
 from corral.cman.leaseguard import RUNNING_MAX
 from corral.cman.quorum import first_record
 from corral.cman.timing import Timing, guard_of
-from corral.cman.wire import FORGOTTEN, QUIET, SUSPECTS, WILLING, Heartbeat
+from corral.cman.wire import FORGOTTEN, QUIET, SILENT_FIRST, SUSPECTS, WILLING, Heartbeat
 
 TIMING = Timing(SECOND)
 BEAT = TIMING.heartbeat_ns
@@ -433,7 +433,7 @@ def test_flags_travel() -> None:
     bench = Bench()
     bench.step(FlagsChanged(WILLING | FORGOTTEN))
     bench.sleep(BEAT)
-    assert bench.newest(2).flags == WILLING | FORGOTTEN | SUSPECTS
+    assert bench.newest(2).flags == WILLING | FORGOTTEN | SUSPECTS | SILENT_FIRST
 
 
 def test_one_interval_one_heartbeat_to_each_peer() -> None:

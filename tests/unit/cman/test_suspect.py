@@ -19,11 +19,12 @@ from corral.cman.events import (
 )
 from corral.cman.member import LocalMember
 from corral.cman.proposer import Proposer
+from corral.cman.suspects import find
 from corral.cman.suspects.find import suspect_of
 from corral.cman.suspects.removals import Removals
 from corral.cman.suspects.returns import FORGET_NS, Returns
 from corral.cman.timing import RETURN_MAX, Timing
-from corral.cman.wire import SUSPECTS, Nack, Prepare, Propose
+from corral.cman.wire import SILENT_FIRST, SUSPECTS, Nack, Prepare, Propose
 from tests.support.plants.beside import caught_by
 from tests.support.plants.source import rewrite
 from tests.unit.cman.bench import TIMING, Bench
@@ -60,11 +61,22 @@ def test_silent_links_decide_between_nodes_with_equally_many_bad_ones():
     assert suspect_of(rows | {1: rows[1]._replace(silent=frozenset((2, 3)))}) == Suspect(1, (2, 3))
 
 
+def test_silent_links_outweigh_marks_only_if_all_nodes_follow_that_rule():
+    nodes = frozenset(range(1, 6))
+    rows = {node: Row(10, nodes - {node}, SUSPECTS | SILENT_FIRST, shaky=frozenset({1} - {node})) for node in nodes}
+    rows[2] = rows[2]._replace(silent=frozenset((3, 4)))
+    assert suspect_of(rows) == Suspect(2, (3, 4))
+    assert suspect_of(rows | {5: rows[5]._replace(flags=SUSPECTS)}) == Suspect(1, (2, 3, 4, 5))
+
+
 # --- the choice ------------------------------------------------------------------------------------------------------
 
 
 class Cables(Bench):
-    """A link that is cut is silent at both ends. `delayed` has the nodes that the others ask to wait."""
+    """A link that is cut is silent at both ends. `delayed` has the nodes that the others ask to wait. All links of the
+    node `marked` are shaky."""
+
+    marked = None
 
     def __init__(self, nodes=5, old=()):
         super().__init__(nodes)
@@ -73,7 +85,10 @@ class Cables(Bench):
     def row(self, node):
         row = super().row(node)
         silent = frozenset(other for pair in self.silent if node in pair for other in pair) - {node}
-        return row if node in self.old else row._replace(flags=row.flags | SUSPECTS, silent=silent)
+        if node in self.old:
+            return row
+        shaky = row.up if node == self.marked else row.up & {self.marked}
+        return row._replace(flags=row.flags | SUSPECTS | SILENT_FIRST, silent=silent, shaky=shaky)
 
     def tell_links(self):
         for node in sorted(self.engines):
@@ -128,6 +143,46 @@ def test_a_single_bad_link_costs_one_of_its_ends_after_detect():
     bench.cut((1, 3))
     bench.sleep(DETECT)
     assert bench.members(2) == (1, 2, 4, 5)
+
+
+@pytest.mark.parametrize("marked", [1, 2, 5])
+@pytest.mark.parametrize("ends", [(1, 2), (2, 3), (3, 5)])
+def test_a_single_bad_link_costs_no_third_node_after_a_passing_fault(marked, ends):
+    bench = Cables().whole()
+    bench.marked = marked
+    bench.cut(ends)
+    bench.sleep(2 * RECOVER)
+    assert {*bench.nodes} - {*bench.members(4)} == {marked if marked in ends else ends[1]}
+
+
+@caught_by("CMAN-32", lambda: test_a_single_bad_link_costs_no_third_node_after_a_passing_fault(1, (2, 3)))
+def test_plant_the_suspect_abstains_for_the_links_of_others(patch):
+    patch.setattr(Removals, "_reaches", lambda self, node: False)
+
+
+@pytest.mark.parametrize(("marked", "bad"), [(1, 2), (2, 1), (5, 2)])
+def test_a_bad_port_goes_alone_although_its_first_lost_link_ends_at_a_former_suspect(marked, bad):
+    bench = Cables().whole()
+    bench.marked = marked
+    bench.cut((bad, marked))
+    bench.sleep(DETECT - 1)
+    bench.fall_silent((bad, 3))
+    bench.sleep(RECOVER)
+    assert {*bench.nodes} - {*bench.members(4)} == {bad}
+
+
+def after_a_blip():
+    test_a_bad_port_goes_alone_although_its_first_lost_link_ends_at_a_former_suspect(1, 2)
+
+
+@caught_by("CMAN-33", after_a_blip)
+def test_plant_marks_end_the_wait(patch):
+    rewrite(patch, Removals, "earliest", " and shown is not None and shown.node == node", "")
+
+
+@caught_by("CMAN-33", after_a_blip)
+def test_plant_marks_outweigh_silent_links(patch):
+    patch.setattr(find, "SILENT_FIRST", 0)
 
 
 def test_a_single_link_that_returns_in_time_costs_nothing():
@@ -301,13 +356,7 @@ def test_a_proposal_that_overtakes_its_reason_is_not_refused():
 
 
 class Hanging(Cables):
-    """All links of `suspect` are shaky. The deaf nodes send only heartbeats, as with a state disk that hangs."""
-
-    suspect = None
-
-    def row(self, node):
-        row = super().row(node)
-        return row._replace(shaky=row.up) if node == self.suspect else row
+    """The deaf nodes send only heartbeats, as with a state disk that hangs."""
 
     def act(self, node):
         self[node].ready() if node in self.deaf else super().act(node)
@@ -321,7 +370,7 @@ def test_no_rule_keeps_a_hanging_member_for_ever(cause, hangs, suspect, recover)
     bench = Hanging()
     bench.timing = Timing(DETECT, recover)
     bench.whole().deaf.add(hangs)
-    bench.suspect = suspect
+    bench.marked = suspect
     if cause == "a failure":
         bench.kill(4)
     else:

@@ -1,11 +1,11 @@
 """What the reports of all nodes say together. One bad link does not show which of its ends is at fault, but two bad
 links at one node do."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 
 from corral.base.ids import NodeId
 from corral.cman.events import Row, Suspect
-from corral.cman.wire import SUSPECTS
+from corral.cman.wire import SILENT_FIRST, SUSPECTS
 
 
 def all_report(rows: Mapping[NodeId, Row]) -> bool:
@@ -15,19 +15,28 @@ def all_report(rows: Mapping[NodeId, Row]) -> bool:
 
 
 def suspect_of(rows: Mapping[NodeId, Row]) -> Suspect | None:
-    """Returns the node with more bad links than any other, and at least two. If there is none, only the silent links
-    count, because one old mark would hide the suspect among three nodes. A node that nobody hears has no bad links."""
+    """Returns the node with more bad links than any other, and at least two. The links that are silent now decide
+    first, because the marks of a fault that has passed would hide the next one (CMAN-33). All nodes must follow the
+    same order, so beside one without Capability.SILENT_FIRST they decide second."""
     if not any(row.silent or row.shaky for row in rows.values()) or not all_report(rows):
         return None
+    by_all, by_silence = _most_often(rows, lambda row: row.silent | row.shaky), silent_suspect(rows)
+    if by_all is None or by_silence is None or by_all.node == by_silence.node:
+        return by_all or by_silence
+    return by_silence if all(row.flags & SILENT_FIRST for row in rows.values()) else by_all
+
+
+def silent_suspect(rows: Mapping[NodeId, Row]) -> Suspect | None:
+    """Returns the suspect by the links alone that are silent now."""
+    return _most_often(rows, lambda row: row.silent)
+
+
+def _most_often(rows: Mapping[NodeId, Row], bad: Callable[[Row], frozenset[NodeId]]) -> Suspect | None:
+    """A node that nobody hears has no bad links."""
     heard = frozenset(rows).union(*(row.up for row in rows.values()))
-    by_all = _most_often({node: (row.silent | row.shaky) & heard for node, row in rows.items()})
-    return by_all or _most_often({node: row.silent & heard for node, row in rows.items()})
-
-
-def _most_often(bad: Mapping[NodeId, frozenset[NodeId]]) -> Suspect | None:
     ends: dict[NodeId, set[NodeId]] = {}
-    for node, others in bad.items():
-        for other in others - {node}:
+    for node, row in rows.items():
+        for other in (bad(row) & heard) - {node}:
             ends.setdefault(node, set()).add(other)
             ends.setdefault(other, set()).add(node)
     ranked = sorted(ends, key=lambda node: len(ends[node]), reverse=True)

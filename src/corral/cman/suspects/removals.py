@@ -4,8 +4,10 @@ The best set of nodes knows only which links are down now, so it drops the other
 loses. Three rules correct that. Each has a bound, after which the best set decides.
 
 1. The suspect goes instead, if the view without it has a quorum and keeps that member. The suspect itself wants no view
-   that drops a member for its links, for up to `recover`.
-2. Otherwise the removal waits for `detect`, in which a second bad link may show the suspect.
+   that drops a member for the link between the two, for up to `recover`. It treats the links between others as every
+   member does, because as the coordinator it would otherwise be passed over and fenced (CMAN-32).
+2. The removal waits for `detect`, in which a second bad link may show the suspect, unless two silent links show it
+   already. Marks alone do not end the wait, because they may stem from a fault that has passed (CMAN-33).
 3. A member of a quorum objects to a proposal that leaves out a member which it hears and wants, for up to `recover`.
    It believes only the coordinator of its own choice, which alone can know that a member does not answer. A newcomer
    is never believed. That needs no bound, because the members pass over it and then ask for themselves.
@@ -24,7 +26,7 @@ from corral.base.time import FOREVER, Instant
 from corral.cman.agreement import voters
 from corral.cman.member import LocalMember
 from corral.cman.peers import Peers
-from corral.cman.suspects.find import all_report, heard_well, suspect_of
+from corral.cman.suspects.find import all_report, heard_well, silent_suspect, suspect_of
 from corral.cman.target import WantedView, is_well
 from corral.cman.timing import Timing
 
@@ -71,8 +73,8 @@ class Removals:
         if best is None or not lost or suspect is None or all(member.node != suspect for member in best.members):
             return best
         if suspect == self._local.me.node:
-            lacks_links = any(member.node not in stalled for member in lost)
-            return None if lacks_links and self._others_are_quorum() and self.abstention.use(now) else best
+            lacks_link = any(member.node not in stalled and not self._reaches(member.node) for member in lost)
+            return None if lacks_link and self._others_are_quorum() and self.abstention.use(now) else best
         other = best_without(stalled | {suspect})
         return other if other is not None and other.quorate and lost.intersection(other.members) else best
 
@@ -81,8 +83,10 @@ class Removals:
         answer has had that time already."""
         peers, mine = self._peers, self._peers.rows[self._local.me.node]
         for node in (member.node for member in self._lost(target)):
+            shown = silent_suspect(peers.rows)
+            is_guilty = node == peers.suspect and shown is not None and shown.node == node
             refuses = node not in mine.up | mine.silent  # Its corrald has ended, and the others will soon know.
-            if node != peers.suspect and not refuses and peers.stalled.get(node, 0) <= self._costly_since:
+            if not is_guilty and not refuses and peers.stalled.get(node, 0) <= self._costly_since:
                 return self._costly_since + self._timing.detect_ns
         return 0
 
@@ -105,6 +109,11 @@ class Removals:
             return False
         missed = {member.node for member in set(own.members).intersection(newest.members).difference(members)}
         return bool(missed - peers.rows[self._local.me.node].silent - {peers.suspect})
+
+    def _reaches(self, node: NodeId) -> bool:
+        """Returns whether both ends report the link between this node and that one as up and in time."""
+        rows, me = self._peers.rows, self._local.me.node
+        return node in rows and node in heard_well(rows, [me]) and me in heard_well(rows, [node])
 
     def _has_bad_port(self, node: NodeId) -> bool:
         """Returns whether that node is the suspect, with at least half of its links. Among many nodes, one old mark and
