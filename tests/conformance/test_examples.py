@@ -117,7 +117,7 @@ def test_the_lock_manager(check, example):
 
 def test_the_recipes_work_on_the_lock_manager(example):
     async def count(space):
-        async with recipes.Counter(space, "c") as counter:
+        async with recipes.Counter(space, "c", transient=True) as counter:
             barrier = recipes.DoubleBarrier(space, "b", 3)
             async with barrier:
                 await barrier.enter(timeout=20)
@@ -128,6 +128,9 @@ def test_the_recipes_work_on_the_lock_manager(example):
     async def run():
         space = await example("locks").TableLocks().lockspace("recipes", value_size=256)
         assert sorted(await asyncio.gather(*(count(space) for _ in range(3)))) == [1, 2, 3]
+        with pytest.raises(recipes.ContentLost):
+            async with recipes.Counter(space, "alone") as counter:
+                await counter.add(timeout=20)
         async with recipes.Election(space, "e", "me").lead() as leadership:
             assert await recipes.Election(space, "e").leader(timeout=20) == (leadership.token, b"me")
         await space.close()

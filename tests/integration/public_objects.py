@@ -35,13 +35,13 @@ async def opened(recipe: Any) -> Any:
 
 
 async def element(place: Any) -> Any:
-    queue = await opened(place.recipes.Queue(place.space, "elements"))
+    queue = await opened(place.recipes.Queue(place.space, "elements", transient=True))
     await got(queue.put(b"one"))
     return await got(queue.take())
 
 
 async def job(place: Any) -> Any:
-    jobs = await got(place.recipes.Jobs.open(place.cluster, f"{place.space.name}-taken"))
+    jobs = await got(place.recipes.Jobs.open(place.cluster, f"{place.space.name}-taken", transient=True))
     await got(jobs.put("one"))
     return await got(jobs.take())
 

@@ -112,7 +112,7 @@ class Locks(Session):
 
 class Counters(Session):
     async def open(self) -> None:
-        self.counters = {f"k{n}": recipes.Counter(self.space, f"k{n}") for n in range(KEYS)}
+        self.counters = {f"k{n}": recipes.Counter(self.space, f"k{n}", transient=True) for n in range(KEYS)}
         for counter in self.counters.values():
             await counter.open(timeout=4 * TIMEOUT)
 
@@ -156,7 +156,7 @@ class Semaphores(Session):
 
 class Queues(Session):
     async def open(self) -> None:
-        self.queue = recipes.Queue(self.space, "k0")
+        self.queue = recipes.Queue(self.space, "k0", transient=True)
         await self.queue.open(timeout=4 * TIMEOUT)
 
     async def close(self) -> None:

@@ -1,6 +1,7 @@
 """Common building blocks for programs, made from locks or groups: docs/python/recipes.md.
 
     waiting.py      deadlines, and waiting for the first of several locks        (no recipe of its own)
+    losses.py       the errors for content that is lost                          (no recipe of its own)
     register.py     Register       a small value that lives as long as one member does, changed atomically
     mutex.py        Mutex          one at a time
         rwlock.py       ReadWriteLock  many readers or one writer, in the order of their requests
@@ -31,11 +32,11 @@ from corral.recipes.counter import Counter
 from corral.recipes.election import Election, Leadership
 from corral.recipes.jobs import Job, Jobs
 from corral.recipes.log import LogDamaged
+from corral.recipes.losses import ChangesLost, ContentLost, ValueLost
 from corral.recipes.mutex import Mutex
 from corral.recipes.queue import Element, Queue
 from corral.recipes.ratelimit import RateLimit
-from corral.recipes.register import Register, ValueLost
-from corral.recipes.replica import ChangesLost
+from corral.recipes.register import Register
 from corral.recipes.rwlock import ReadWriteLock
 from corral.recipes.semaphore import Permit, Semaphore
 from corral.recipes.shareddict import SharedDict
@@ -43,6 +44,7 @@ from corral.recipes.stored import StorageError
 
 __all__ = [
     "ChangesLost",
+    "ContentLost",
     "Counter",
     "DoubleBarrier",
     "Election",

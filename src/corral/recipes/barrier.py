@@ -79,10 +79,9 @@ class DoubleBarrier(OnRegister):
         self._turn = 0
         self._presence: Lock | None = None
 
-    async def close(self) -> None:
+    def _end_membership(self) -> None:
         """A party that is inside counts as having left."""
         self._drop_presence()
-        await super().close()
 
     async def enter(self, *, timeout: Seconds | None = None) -> None:
         """Returns when all parties are inside. Raises TimedOut and LockLost; then this party is not inside. But if the

@@ -16,11 +16,11 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, Self, TypeVar, final
 
 from corral.api.dlm import EX, PR
-from corral.base.closing import Closing
 from corral.base.ids import NAME_MAX
 from corral.base.time import Seconds
 from corral.recipes import barrier, counter, election, jobs, queue, ratelimit, register, semaphore, shareddict
 from corral.recipes.election import Leader
+from corral.recipes.losses import WithContent
 from corral.recipes.replica import MAX_AGE, PATIENCE, Joining
 from corral.recipes.stored import Path
 from corral.recipes.waiting import named
@@ -116,7 +116,7 @@ class Semaphore:
                 permit.release()
 
 
-class _Member(Closing, Generic[R]):
+class _Member(WithContent, Generic[R]):
     """A recipe that has to be opened and closed."""
 
     def __init__(self, space: "Space", recipe: R) -> None:
@@ -136,8 +136,10 @@ class _Member(Closing, Generic[R]):
 
 @final
 class Register(_Member[register.Register]):
-    def __init__(self, space: "Space", name: str, initial: bytes | str = b"") -> None:
-        super().__init__(space, register.Register(_asynchronous(space), name, initial))
+    def __init__(
+        self, space: "Space", name: str, initial: bytes | str = register.EMPTY, *, transient: bool | None = None
+    ) -> None:
+        super().__init__(space, register.Register(_asynchronous(space), name, initial, transient=transient))
 
     def read(self, *, timeout: Seconds | None = None) -> bytes:
         return self._space.call(self._recipe.read(timeout=timeout))
@@ -149,8 +151,10 @@ class Register(_Member[register.Register]):
 
 @final
 class Counter(_Member[counter.Counter]):
-    def __init__(self, space: "Space", name: str, initial: int = 0) -> None:
-        super().__init__(space, counter.Counter(_asynchronous(space), name, initial))
+    def __init__(
+        self, space: "Space", name: str, initial: int = counter.ZERO, *, transient: bool | None = None
+    ) -> None:
+        super().__init__(space, counter.Counter(_asynchronous(space), name, initial, transient=transient))
 
     def read(self, *, timeout: Seconds | None = None) -> int:
         return self._space.call(self._recipe.read(timeout=timeout))
@@ -267,8 +271,8 @@ class Element:
 
 @final
 class Queue(_Member[queue.Queue]):
-    def __init__(self, space: "Space", name: str) -> None:
-        super().__init__(space, queue.Queue(_asynchronous(space), name))
+    def __init__(self, space: "Space", name: str, *, transient: bool = False) -> None:
+        super().__init__(space, queue.Queue(_asynchronous(space), name, transient=transient))
 
     def put(self, data: bytes | str, *, timeout: Seconds | None = None) -> int:
         return self._space.call(self._recipe.put(data, timeout=timeout))
@@ -296,7 +300,7 @@ def _connected(cluster: "Cluster") -> Joining:
 
 
 @final
-class SharedDict(Closing):
+class SharedDict(WithContent):
     """Create it with `open`. Each call, also `get`, passes to the thread of the connection."""
 
     def __init__(self, loop: "LoopThread", shared: shareddict.SharedDict) -> None:
@@ -314,9 +318,17 @@ class SharedDict(Closing):
         max_age: Seconds = MAX_AGE,
         path: Path | None = None,
         create: bool = True,
+        transient: bool = False,
     ) -> Self:
         opening = shareddict.SharedDict.open(
-            _connected(cluster), name, timeout=timeout, patience=patience, max_age=max_age, path=path, create=create
+            _connected(cluster),
+            name,
+            timeout=timeout,
+            patience=patience,
+            max_age=max_age,
+            path=path,
+            create=create,
+            transient=transient,
         )
         loop = cluster._loop
         return cls(loop, loop.call(opening, lambda shared: loop.begin(shared.close())))
@@ -377,7 +389,7 @@ class Job:
 
 
 @final
-class Jobs(Closing):
+class Jobs(WithContent):
     """Create it with `open`."""
 
     def __init__(self, loop: "LoopThread", queue: jobs.Jobs) -> None:
@@ -394,6 +406,7 @@ class Jobs(Closing):
         patience: Seconds = PATIENCE,
         path: Path | None = None,
         create: bool = True,
+        transient: bool = False,
         retry_delay: Seconds = 0,
         max_attempts: int | None = None,
         failed: "Jobs | None" = None,
@@ -408,6 +421,7 @@ class Jobs(Closing):
             patience=patience,
             path=path,
             create=create,
+            transient=transient,
             retry_delay=retry_delay,
             max_attempts=max_attempts,
             failed=None if failed is None else failed._jobs,

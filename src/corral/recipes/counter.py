@@ -15,12 +15,22 @@ _LEAST: Final = -(1 << 63)
 _MOST: Final = (1 << 63) - 1
 
 
+class _NotGiven(int):
+    """The default of `initial`, which differs from a 0 that a program gives."""
+
+
+ZERO: Final[int] = _NotGiven()
+
+
 @final
 class Counter(OnRegister):
-    """A signed number of 64 bits. `async with Counter(space, "name") as counter`, or `open` and `close`."""
+    """A signed number of 64 bits. `async with Counter(space, "name") as counter`, or `open` and `close`.
+    `initial` and `transient` are those of a Register."""
 
-    def __init__(self, space: Lockspace, name: str, initial: int = 0) -> None:
-        super().__init__(Register(space, name, _encode(initial)))
+    def __init__(self, space: Lockspace, name: str, initial: int = ZERO, *, transient: bool | None = None) -> None:
+        transient = initial is not ZERO if transient is None else transient
+        super().__init__(Register(space, name, _encode(initial), transient=transient))
+        self._register.plain = _decode
 
     async def read(self, *, timeout: Seconds | None = None) -> int:
         """Raises TimedOut, ValueLost, LockLost, like the other methods."""

@@ -20,10 +20,10 @@ from typing import Any, Final, NamedTuple, Self, final
 import msgspec
 
 from corral.base.arguments import check_seconds, to_integer
-from corral.base.closing import AsyncClosing
 from corral.base.errors import Busy, ClusterError, LockLost, OutcomeUnknown, TimedOut
 from corral.base.time import SECOND, Seconds
 from corral.recipes.ledger import Caller, Seat, encode
+from corral.recipes.losses import AsyncWithContent
 from corral.recipes.replica import MAX_AGE, PATIENCE, PAUSE_SECONDS, Joining, Replica, deadline
 from corral.recipes.stored import Path, Stored, open_content
 from corral.recipes.values import Packed, packed, unpacked
@@ -273,7 +273,7 @@ class Job:
 
 
 @final
-class Jobs(AsyncClosing):
+class Jobs(AsyncWithContent):
     """Create it with `open`, and `close` it or use it in an `async with`. A job is any value that `SharedDict` takes,
     and the rules for waits and errors are the same as there."""
 
@@ -295,16 +295,20 @@ class Jobs(AsyncClosing):
         patience: Seconds = PATIENCE,
         path: Path | None = None,
         create: bool = True,
+        transient: bool = False,
         retry_delay: Seconds = 0,
         max_attempts: int | None = None,
         failed: "Jobs | None" = None,
     ) -> Self:
-        """Returns when this process has the jobs. `path`, `create` and `patience` are those of `SharedDict.open`.
+        """Returns when this process has the jobs. `path`, `create`, `transient` and `patience` are those of
+        `SharedDict.open`.
 
         The others apply to the jobs that this object takes. `retry_delay`: the seconds after `give_back` for which no
         worker gets the job. After `max_attempts` a job moves to `failed`, which is another open queue."""
         retries = _retries(retry_delay, max_attempts, failed, path)
-        opening = open_content(cluster, "jobs", name, Lists, Lists.plain, timeout, patience, MAX_AGE, path, create)
+        opening = open_content(
+            cluster, "jobs", name, Lists, Lists.plain, timeout, patience, MAX_AGE, path, create, transient
+        )
         return cls(await opening, retries)
 
     async def put(self, job: Any, *, timeout: Seconds | None = None) -> None:
@@ -400,5 +404,5 @@ class Jobs(AsyncClosing):
 
     async def close(self) -> None:
         """Gives up this copy, and frees the jobs that are not done. Without `path`, the queue ends with its
-        last copy, so the last member waits as in `SharedDict.close`."""
+        last copy, so the last member waits as in `SharedDict.close`, and raises ContentLost if jobs are left."""
         await self._replica.close()

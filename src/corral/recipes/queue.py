@@ -90,10 +90,12 @@ class Element:
 @final
 class Queue(OnRegister):
     """A queue for the whole cluster. Use it as `async with Queue(space, "name") as queue`, or with `open` and `close`.
-    Each open queue is a member and keeps a copy."""
+    Each open queue is a member and keeps a copy. If elements end with the last one, it gets ContentLost, unless the
+    queue is `transient`."""
 
-    def __init__(self, space: Lockspace, name: str) -> None:
-        super().__init__(Register(space, name))
+    def __init__(self, space: Lockspace, name: str, *, transient: bool = False) -> None:
+        super().__init__(Register(space, name, transient=transient))
+        self._register.plain = lambda data: [entry.data for entry in _decode(data)]
         self._space = space
 
     async def put(self, data: bytes | str, *, timeout: Seconds | None = None) -> int:

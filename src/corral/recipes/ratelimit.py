@@ -89,11 +89,10 @@ class RateLimit(OnRegister):
         self._watching = asyncio.create_task(self._watch(), name=f"watch {self.name}")
         self._watching.add_done_callback(lambda done: None if done.cancelled() else done.exception())
 
-    async def close(self) -> None:
+    def _end_membership(self) -> None:
         if self._watching is not None:
             self._watching.cancel()
             self._watching = None
-        await super().close()
 
     async def acquire(self, *, timeout: Seconds | None = None) -> None:
         """Returns when this use is within the limit. Uses are permitted in the order of the calls, on all nodes. Raises

@@ -15,9 +15,12 @@ older. So
      complete new value in a is copied to b, an incomplete one is dropped. That change was not acknowledged.
 
 A member may read its own copies without a message while both are equal. Otherwise it takes `name/w` first. Reads and
-changes together are linearizable. When the last member has gone, the value is gone too, and the next member starts with
-its initial value. The price is that each change sends two requests to every member. A member that hangs delays changes
-until their timeouts; a member that dies does not.
+changes together are linearizable. The price is that each change sends two requests to every member. A member that
+hangs delays changes until their timeouts; a member that dies does not.
+
+When the last member has gone, the value is gone too, and the next member starts with its initial value. So a member
+that has released or lost its copies reads the blocks again under `name/w`. A version below its own shows that the value
+has ended (REPLICA-12, REPLICA-13).
 
 ======= ==== ==================================================
 offset  size of a block (little-endian)
@@ -31,23 +34,21 @@ offset  size of a block (little-endian)
 import asyncio
 from abc import abstractmethod
 from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from typing import Any, Final, NamedTuple, Self, TypeVar, final
 
 from corral.api.dlm import EX, NL, PR, QUECVT, Lock, Lockspace
 from corral.base.arguments import to_bytes
-from corral.base.closing import AsyncClosing
 from corral.base.errors import ClusterError, Deadlock, LockLost
 from corral.base.time import Seconds
-from corral.recipes.waiting import Deadline, Wakeup, named
+from corral.recipes.losses import AsyncWithContent, ValueLost, content_lost, log
+from corral.recipes.waiting import Deadline, NoQueries, Wakeup, named, query
 
 HEADER: Final = 10
 RETRY_SECONDS: Final = 0.01
+CLOSE_SECONDS: Final = 5.0  # for which `close` tries to find out whether the value has ended
 
 T = TypeVar("T")
-
-
-class ValueLost(ClusterError):
-    """The value is unknown, because both copies of it are invalid although a member has it open."""
 
 
 class Value(NamedTuple):
@@ -59,6 +60,18 @@ class Value(NamedTuple):
 
 
 BLANK: Final = Value(0, b"")
+
+
+class _NotGiven(bytes):
+    """The default of `initial`, which differs from an empty value that a program gives."""
+
+
+EMPTY: Final[bytes] = _NotGiven()
+
+
+def _value_of(block: bytes) -> Value:
+    length = int.from_bytes(block[8:HEADER], "little")
+    return Value(int.from_bytes(block[:8], "little"), bytes(block[HEADER : HEADER + length]))
 
 
 @final
@@ -83,9 +96,7 @@ class Copy:
 
     @property
     def value(self) -> Value:
-        block = self.lock.value
-        length = int.from_bytes(block[8:HEADER], "little")
-        return Value(int.from_bytes(block[:8], "little"), bytes(block[HEADER : HEADER + length]))
+        return _value_of(self.lock.value)
 
     async def release_to_writer(self) -> None:
         self.wanted = False
@@ -115,7 +126,7 @@ class Copy:
         self._wakeup.notify()
 
 
-class Openable(AsyncClosing):
+class Openable(AsyncWithContent):
     """The base of objects with `open` and `close`, which gives them `async with`."""
 
     @abstractmethod
@@ -129,17 +140,26 @@ class Openable(AsyncClosing):
 @final
 class Register(Openable):
     """A value that the whole cluster shares. Use it as `async with Register(space, "name") as register`, or with `open`
-    and `close`. One per process and name is enough, because many tasks may call its methods."""
+    and `close`. One per process and name is enough, because many tasks may call its methods.
 
-    def __init__(self, space: Lockspace, name: str, initial: bytes | str = b"") -> None:
+    The value begins as `initial`, and ends with its last member. That member gets ContentLost, unless the
+    register is `transient`. By default it is transient if the program gives `initial`."""
+
+    def __init__(
+        self, space: Lockspace, name: str, initial: bytes | str = EMPTY, *, transient: bool | None = None
+    ) -> None:
         self.name: Final = named(space, name)
         self.capacity = 0  # the longest value in bytes, once it is open
         self.openings = 0  # calls of `open`; the value may have begun again between two of them
         self._space = space
+        self.plain: Callable[[bytes], object] = bytes  # converts a value for `ContentLost.copy`
         self._initial = to_bytes(initial, "initial", space.value_size - HEADER)
+        self._transient = initial is not EMPTY if transient is None else transient
+        self._left = BLANK  # the last value of its last membership, until it is known whether that value has ended
         self._wakeup = Wakeup()
         self._a: Final = Copy(f"{name}/a", self._wakeup)
         self._b: Final = Copy(f"{name}/b", self._wakeup)
+        self._is_member = False
         self._writing = False
         self._lost: ClusterError | None = None
         self._keeper: asyncio.Task[None] | None = None
@@ -149,9 +169,9 @@ class Register(Openable):
 
     async def open(self, *, timeout: Seconds | None = None) -> None:
         """Becomes a member. The first member writes the initial value. After LockLost it becomes a member again.
-        Raises TimedOut, ValueLost, LockLost."""
+        If the value has ended meanwhile, one call raises ContentLost. Raises TimedOut, ValueLost, LockLost."""
         if self.lost:
-            await self.close()
+            await self._leave()
         if self._keeper is not None:
             raise ValueError(f"{self.name} is open already")
         self._lost = None
@@ -164,18 +184,20 @@ class Register(Openable):
             if not (self._a.valid or self._b.valid or self._a.value == self._b.value == BLANK):
                 # A member has died during this wait. When this member releases its locks, the blocks become blank
                 # unless others hold them.
-                await self.close()
+                await self._leave()
                 await self._join(deadline)
+            self._require_kept(max(self._a.value, self._b.value), "all its members have lost their lockspace")
         except BaseException:
             writer.unlock_nowait()
-            await self.close()
+            await self._leave()
             raise
         try:
             await self._shielded(writer, self._change(lambda value: value.data, deadline, opening=True), deadline)
         except BaseException:
-            await self.close()
+            await self._leave()
             raise
         self.capacity = len(self._a.lock.value) - HEADER
+        self._is_member = True
 
     @property
     def lost(self) -> bool:
@@ -183,15 +205,58 @@ class Register(Openable):
         return self._lost is not None or (self._keeper is not None and self._space.state.state == "lost")
 
     async def close(self) -> None:
-        """Stops being a member. If a change was under way, other members finish it, or it was never acknowledged."""
+        """Stops being a member. If a change was under way, other members finish it, or it was never acknowledged.
+        Raises ContentLost if the value ends with this member."""
+        if not await self._leave():
+            return
+        try:
+            present = await self._look(Deadline(CLOSE_SECONDS))
+        except ClusterError as error:
+            log.warning("the content of %s has ended if no other process has it open: %s", self.name, error)
+        else:
+            self._require_kept(present, "its last member has closed it")
+
+    async def _look(self, deadline: Deadline) -> Value:
+        """Returns the newest value in the blocks, for a process that is no member. Its own locks keep the blocks alive,
+        so they end before `name/w` lets the next process look."""
+        writer, newest = await self._writer(deadline), BLANK
+        try:
+            for name in (self._a.name, self._b.name):
+                what = f"{name}: waits to read it"
+                with suppress(NoQueries):  # After a recovery, a master keeps a value for a while without any lock.
+                    found = await deadline.wait(query(self._space, name), what)
+                    if found is None or not found.granted + found.converting:
+                        continue
+                lock = await deadline.lock(self._space, name, what, mode=PR)
+                newest = max(newest, _value_of(lock.value))
+                await deadline.wait(lock.unlock(), what)
+        finally:
+            writer.unlock_nowait()
+        return newest
+
+    def _require_kept(self, present: Value, cause: str) -> None:
+        """Decides REPLICA-12 and REPLICA-13."""
+        left, self._left = self._left, BLANK
+        if present.version < left.version:
+            raise content_lost(self.name, cause, "Keep it open in a process that stays", self.plain(left.data))
+
+    async def _leave(self) -> bool:
+        """Releases the copies. Returns whether they had a value whose end the program must learn of."""
+        was_member, self._is_member = self._is_member, False
         keeper, self._keeper = self._keeper, None
         if keeper is not None and keeper.get_loop() is not asyncio.get_running_loop():
-            return  # its tasks do not run here, as in the child of a fork
+            return False  # its tasks do not run here, as in the child of a fork
+        matters = False
+        if was_member and not self._transient:
+            older, newer = sorted((self._a.value, self._b.value))  # Other members may not have the newer one yet.
+            if matters := newer.data != self._initial:
+                self._left = Value(older.version or newer.version, newer.data)
         for task in [*self._working]:
             task.cancel()
         if keeper is not None:
             keeper.cancel()
             await asyncio.wait({keeper})  # raises only the cancellation of the calling task
+        return matters
 
     # --- use ---------------------------------------------------------------------------------------------------------
 
@@ -395,8 +460,12 @@ class OnRegister(Openable):
 
     async def open(self, *, timeout: Seconds | None = None) -> None:
         if self._register.lost:
-            await self.close()
+            self._end_membership()
         await self._register.open(timeout=timeout)
 
     async def close(self) -> None:
+        self._end_membership()
         await self._register.close()
+
+    def _end_membership(self) -> None:
+        """Releases what a recipe holds beside its register."""

@@ -51,7 +51,7 @@ from corral.recipes.ledger import (
     seat_of,
 )
 from corral.recipes.log import Files
-from corral.recipes.register import ValueLost
+from corral.recipes.losses import ChangesLost, ContentLost, content_lost
 from corral.recipes.waiting import Wakeup, named_in
 
 T = TypeVar("T")
@@ -85,13 +85,6 @@ class Joining(Protocol):
     def _files(self, path: str) -> Files: ...
 
 
-class ChangesLost(ValueLost):
-    """Confirmed changes of a dictionary or a job queue may be missing. The call had no effect, and the next one works.
-    `copy` has the content that this process had before: a dict, or a list of jobs."""
-
-    copy: Any = None
-
-
 class Unconfirmed(OutcomeUnknown, TimedOut):
     """A change has timed out after it was sent."""
 
@@ -106,8 +99,8 @@ def deadline(timeout: Seconds | None) -> float:
 
 @final
 class Replica(Generic[C]):
-    """`kind` is the type of the content, and `plain` converts one for `ChangesLost.copy`. Each `until` is a time of the
-    event loop, or `inf`."""
+    """`kind` is the type of the content, and `plain` converts one for the `copy` of an error. Each `until` is a time of
+    the event loop, or `inf`."""
 
     def __init__(
         self,
@@ -120,6 +113,7 @@ class Replica(Generic[C]):
         patience: Seconds,
         max_age: Seconds = MAX_AGE,
         create: bool = True,
+        transient: bool = False,
     ) -> None:
         self.name: Final = f"{prefix}:{named_in(cluster, name)}"
         check_seconds(patience, "patience")
@@ -134,6 +128,9 @@ class Replica(Generic[C]):
         self._patience = patience
         self._max_age = max_age
         self._create = create
+        self._reports_end = False  # It is open, and has yet to tell whether the content ends with it.
+        self._transient = transient
+        self._is_closing = False
         self._loop = asyncio.get_running_loop()
         self._pid = os.getpid()
         self._task: asyncio.Task[None] | None = None
@@ -170,12 +167,18 @@ class Replica(Generic[C]):
         self._check()
         _opened[id(self)] = self
         self._task = self.spawn(self._run())
-        self._task.add_done_callback(lambda _: self._end(self._cluster._ended or "its task was cancelled"))
+        self._task.add_done_callback(lambda _: self._stopped())
         try:
             await self.read(lambda _: None, until)
         except BaseException:
             self._end("it was not opened")
             raise
+        self._reports_end = not self._transient
+
+    def _stopped(self) -> None:
+        self._end(self._cluster._ended or "its task was cancelled")
+        if (loss := self._loss_at_end(set())) is not None and not self._is_closing:
+            log.warning("%s", loss)  # A program that ends without `close` has no call left that could raise it.
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Returns a task that ends with the connection at the latest."""
@@ -183,9 +186,11 @@ class Replica(Generic[C]):
 
     async def close(self) -> None:
         """Leaves the group, after new members have the state that they are getting from this one, and after
-        `_hand_over`. It does nothing in the child of a fork."""
+        `_hand_over`. Raises ContentLost. It does nothing in the child of a fork."""
         if os.getpid() != self._pid:
             return
+        self._is_closing = True
+        absent: set[Seat] = set()
         try:
             if not self.is_ended and (group := self._group) is not None:
                 self._ended = "it is closed"
@@ -193,6 +198,8 @@ class Replica(Generic[C]):
                 if self.is_member:
                     with suppress(TimeoutError, ClusterError):
                         await self._hand_over(group)
+                if self._group is group:
+                    absent = self._kept_peers() - self._present
                 with suppress(TimeoutError, ClusterError):
                     async with asyncio.timeout(LEAVE_SECONDS):
                         await group.leave()
@@ -204,6 +211,18 @@ class Replica(Generic[C]):
             self._end("it is closed")
         if self._task is not None:
             await asyncio.wait([self._task])
+        loss, self._reports_end = self._loss_at_end(absent), False
+        if loss is not None:
+            raise loss
+
+    def _loss_at_end(self, absent: set[Seat]) -> ContentLost | None:
+        """Decides REPLICA-12. `absent` has the peers that are known to have left the group."""
+        if not self._reports_end or self._kept is None or not self._kept.content.size:
+            return None
+        if self._gave_late or self._kept_peers().difference(self._seats, absent):
+            return None
+        remedy = "Keep it in a file with path=, or open in a process that stays"
+        return content_lost(self.name, "its last member has left", remedy, self._plain(self._kept.content))
 
     async def _hand_over(self, group: Group) -> None:
         """Keeps the content in the group while this is its last member and an absent one may come back. Decides

@@ -6,10 +6,10 @@ from typing import Annotated, Any, Final, Self, final
 import msgspec
 
 from corral.base.arguments import check_name
-from corral.base.closing import AsyncClosing
 from corral.base.errors import Busy
 from corral.base.time import Seconds
 from corral.recipes.ledger import Caller, Seat, encode
+from corral.recipes.losses import AsyncWithContent
 from corral.recipes.replica import MAX_AGE, PATIENCE, Joining, Replica, deadline
 from corral.recipes.stored import Path, Stored, open_content
 from corral.recipes.values import Packed, packed, unpacked
@@ -84,7 +84,7 @@ def _cost(key: str, value: bytes) -> int:
 
 
 @final
-class SharedDict(AsyncClosing):
+class SharedDict(AsyncWithContent):
     """Create it with `open`, and `close` it or use it in an `async with`. Keys are text. Values consist of the usual
     types of the standard library, and come back with the same types.
 
@@ -106,15 +106,18 @@ class SharedDict(AsyncClosing):
         max_age: Seconds = MAX_AGE,
         path: Path | None = None,
         create: bool = True,
+        transient: bool = False,
     ) -> Self:
         """Returns when this process has the content.
 
         `path`: a file on the shared filesystem that keeps the content. Without it, the content ends with the last
-        process that has it open. `create=False` raises an error instead of beginning empty. `patience`: so long a
-        process waits for a member that has lost its corrald or quorum, and may have newer content. `max_age` bounds the
-        age of the results of `get` and `copy`."""
+        process that has it open, whose `close` raises ContentLost unless the content is `transient`. `create=False`
+        raises an error instead of beginning empty. `patience`: so long a process waits for a member that has lost its
+        corrald or quorum, and may have newer content. `max_age` bounds the age of the results of `get` and `copy`."""
         return cls(
-            await open_content(cluster, "dict", name, Entries, Entries.plain, timeout, patience, max_age, path, create)
+            await open_content(
+                cluster, "dict", name, Entries, Entries.plain, timeout, patience, max_age, path, create, transient
+            )
         )
 
     def get(self, key: str, default: Any = None) -> Any:
@@ -167,5 +170,5 @@ class SharedDict(AsyncClosing):
 
     async def close(self) -> None:
         """Gives up this copy. Without `path`, the content ends with the last one. So the last member first waits,
-        for at most `patience`, for a member that has lost its corrald."""
+        for at most `patience`, for a member that has lost its corrald, and raises ContentLost if keys are left."""
         await self._replica.close()

@@ -23,11 +23,11 @@ from corral.base.time import Seconds
 from corral.client.groups.group import Group
 from corral.recipes.ledger import C, Caller, Seat
 from corral.recipes.log import Change, Log, Release
+from corral.recipes.losses import ChangesLost
 from corral.recipes.replica import (
     CALL_PATIENCES,
     LEAVE_SECONDS,
     MAX_AGE,
-    ChangesLost,
     Joining,
     Replica,
     Unconfirmed,
@@ -383,10 +383,13 @@ async def open_content(
     max_age: Seconds,
     path: Path | None,
     create: bool,
+    transient: bool,
 ) -> Replica[C] | Stored[C]:
     """Opens the content of a recipe, in a log if it has a `path`."""
     content = (
-        Replica(cluster, prefix, name, kind, plain, patience=patience, max_age=max_age, create=create)
+        Replica(
+            cluster, prefix, name, kind, plain, patience=patience, max_age=max_age, create=create, transient=transient
+        )
         if path is None
         else Stored(cluster, prefix, name, kind, plain, path, patience=patience, max_age=max_age, create=create)
     )

@@ -200,7 +200,7 @@ def test_a_subscription_a_watch_a_group_and_a_queue_across_a_crash(nodes: Nodes)
             while not (await anext(views)).active:
                 pass
             async with (
-                recipes.Queue(await one.lockspace("jobs", value_size=64), "q"),
+                recipes.Queue(await one.lockspace("jobs", value_size=64), "q", transient=True),
                 recipes.Queue(await two.lockspace("jobs", value_size=64), "q") as queue,
             ):
                 await queue.put("job")

@@ -94,10 +94,10 @@ async def story(directory: Path, sockets: list[Path]) -> None:
 
     async with AsyncExitStack() as stack:
         clusters = [await stack.enter_async_context(corral.connect(socket)) for socket in sockets]
-        dicts = [await stack.enter_async_context(await SharedDict.open(each, "d")) for each in clusters]
+        dicts = [await stack.enter_async_context(await SharedDict.open(each, "d", transient=True)) for each in clusters]
         queues = [await stack.enter_async_context(await Jobs.open(each, "j")) for each in clusters]
         await dicts[0].set("count", 0)
-        alone = await stack.enter_async_context(await Jobs.open(clusters[0], "alone"))
+        alone = await stack.enter_async_context(await Jobs.open(clusters[0], "alone", transient=True))
         await alone.put("old")
         async with asyncio.TaskGroup() as tasks:
             users = [*(tasks.create_task(add(each)) for each in dicts), tasks.create_task(produce(queues[0]))]

@@ -247,7 +247,7 @@ class Queueing(Machine):
 
     @initialize()
     def open(self) -> None:
-        self.queues = [recipes.Queue(self.space, "q") for _ in range(MEMBERS)]
+        self.queues = [recipes.Queue(self.space, "q", transient=True) for _ in range(MEMBERS)]
         for queue in self.queues:
             self.run(queue.open())
 

@@ -241,7 +241,7 @@ async def test_a_register_refuses_a_long_value_and_passes_on_the_exception_of_a_
 
 @over()
 async def test_a_change_without_the_consent_of_a_member_times_out_and_is_finished_later(space: LockSpace) -> None:
-    async with recipes.Counter(space, "c") as counter:
+    async with recipes.Counter(space, "c", transient=True) as counter:
         await counter.add()
         hanging = await space.lock("c/b", corral.PR)  # lets go of a, and not of b
         await refused(counter.add(timeout=0.5), "every member to let go")
@@ -253,7 +253,7 @@ async def test_a_change_without_the_consent_of_a_member_times_out_and_is_finishe
 
 @over()
 async def test_a_change_cut_off_at_any_step_is_whole_or_has_not_happened(space: LockSpace) -> None:
-    async with recipes.Counter(space, "c") as watcher:
+    async with recipes.Counter(space, "c", transient=True) as watcher:
         for steps in range(40):
             before = await watcher.read()
             counter = recipes.Counter(space, "c")
@@ -583,7 +583,7 @@ async def test_an_element_that_was_given_back_in_the_body_stays_in_the_queue(spa
 
 @over()
 async def test_an_element_that_is_given_back_while_it_is_removed_stays_in_the_queue(space: LockSpace) -> None:
-    async with recipes.Queue(space, "q") as queue:
+    async with recipes.Queue(space, "q", transient=True) as queue:
         await queue.put(b"a")
         element = await queue.take(timeout=1)
         change = await space.lock("q/w", corral.EX, timeout=1)

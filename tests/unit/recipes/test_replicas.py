@@ -11,7 +11,18 @@ from corral.base.errors import Busy, LockLost, NotMember, OutcomeUnknown, TimedO
 from corral.base.ids import NodeId
 from corral.base.time import SECOND
 from corral.node.groups.absences import Absences
-from corral.recipes import ChangesLost, Jobs, SharedDict, blocking, jobs, ledger, replica, shareddict, values
+from corral.recipes import (
+    ChangesLost,
+    ContentLost,
+    Jobs,
+    SharedDict,
+    blocking,
+    jobs,
+    ledger,
+    replica,
+    shareddict,
+    values,
+)
 from corral.testing.suite import eventually
 from tests.support.plants.beside import caught_by
 from tests.unit.group.services import Nodes
@@ -60,7 +71,7 @@ def members(recipe: Any) -> int:
 
 def test_the_calls_of_a_dictionary() -> None:
     async def story(_nodes: Nodes, one: Program, two: Program, _three: Program) -> None:
-        async with await SharedDict.open(one, "d") as first:
+        async with await SharedDict.open(one, "d", transient=True) as first:
             await first.set("colour", {"rgb": [0, 255, 0], "raw": b"\0"})
             second = await SharedDict.open(two, "d")
             assert second.get("colour") == {"rgb": [0, 255, 0], "raw": b"\0"}
@@ -352,7 +363,8 @@ def test_a_newcomer_waits_for_a_member_that_has_lost_its_corrald() -> None:
             async with await opening as producer:
                 await producer.put("new")
         assert await worker.length() == 3
-        await worker.close()
+        with pytest.raises(ContentLost):
+            await worker.close()
         with pytest.raises(NotMember, match="create=False"):
             await Jobs.open(one, "j", create=False)
 
@@ -367,7 +379,7 @@ def test_a_member_that_returns_too_late_is_notified_although_the_newcomer_has_le
                 known.lost_ns -= 100 * SECOND
         with pytest.raises(NotMember, match="create=False"):
             await Jobs.open(one, "j", create=False)
-        async with await Jobs.open(one, "j") as producer:
+        async with await Jobs.open(one, "j", transient=True) as producer:
             await producer.put("lost")
         nodes.heal()
         with pytest.raises(ChangesLost):
@@ -454,9 +466,48 @@ def test_a_member_that_was_killed_is_not_remembered() -> None:
     run(story)
 
 
+@pytest.mark.parametrize("together", [False, True])
+def test_only_the_last_close_reports_the_jobs_that_are_left(together: bool) -> None:
+    async def story(_nodes: Nodes, *programs: Program) -> None:
+        first, *others = [await Jobs.open(program, "j") for program in programs]
+        await first.put("invoice")
+        await first.close()
+        if not together:
+            await others.pop().close()
+        ends = await asyncio.gather(*(each.close() for each in others), return_exceptions=True)
+        assert [loss.copy for loss in ends if isinstance(loss, ContentLost)][:1] == [["invoice"]], "REPLICA-12"
+        await others[0].close()
+
+    run(story)
+
+
+@caught_by("REPLICA-12", lambda: test_only_the_last_close_reports_the_jobs_that_are_left(False))
+def test_plant_the_last_copy_ends_in_silence(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(replica.Replica, "_loss_at_end", lambda self, absent: None)
+
+
+def test_a_close_reports_the_loss_although_corrald_is_away_or_another_member_was_killed() -> None:
+    async def story(_nodes: Nodes, one: Program, two: Program, _three: Program) -> None:
+        alone, shared, killed = [await SharedDict.open(*each) for each in ((two, "alone"), (one, "d"), (two, "d"))]
+        for each in (alone, shared):
+            await each.set("k", 1)
+        killed._replica._end("it is killed")
+        await eventually(lambda: members(shared) == 1, "the other member is gone")
+        two.stop()
+        await eventually(lambda: not alone._replica.is_member, "it has lost its corrald")
+        for each in (alone, shared):
+            with pytest.raises(ContentLost):
+                await each.close()
+
+    run(story)
+
+
 def test_threads_have_the_same_calls() -> None:
     with corral.sync.local() as cluster:
-        with blocking.SharedDict.open(cluster, "d") as shared, blocking.Jobs.open(cluster, "j") as queue:
+        with (
+            blocking.SharedDict.open(cluster, "d", transient=True) as shared,
+            blocking.Jobs.open(cluster, "j") as queue,
+        ):
             shared.set("a", 1)
             assert [shared.add("b", 2), shared.replace("b", 2, 3), shared.delete("a")] == [True] * 3
             assert (shared.get("a", 0), shared.read("b"), shared.copy()) == (0, 3, {"b": 3})
