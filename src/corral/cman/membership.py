@@ -24,6 +24,7 @@ from typing import Final, NamedTuple, final
 
 from corral.api.comm import PeerDown, PeerUp
 from corral.base.engine import Ready, Received
+from corral.base.firstround import round_by_clock
 from corral.base.ids import MemberId, NodeId, NodeIncarnation
 from corral.base.time import FOREVER, Instant, Nanoseconds
 from corral.base.view import QuorumRecord, View
@@ -72,9 +73,6 @@ from corral.cman.wire import (
     Request,
     Status,
 )
-
-SECONDS_BEFORE: Final = 1_700_000_000  # between 1970 and corral
-ROUNDS_PER_SECOND: Final = 4  # that a node may begin while it works alone; with 4, tokens stay below 2^63 until 2040
 
 
 class Doubted(NamedTuple):
@@ -208,7 +206,7 @@ class MembershipEngine:
         alone, it does not know the views and rounds of that time. They have lower numbers than this epoch, because the
         other one began to count at an earlier time."""
         seconds = max(event.wall_seconds, self.me.incarnation)  # a clock may have gone back, an incarnation never does
-        epoch = ROUNDS_PER_SECOND * (seconds - SECONDS_BEFORE)
+        epoch = round_by_clock(seconds)
         if not self.second_vote.served and epoch < EPOCH_JUMP_MAX:
             self._peers.epoch_seen = max(self._peers.epoch_seen, epoch)
         self.second_vote.fenced(event.pair)

@@ -11,11 +11,13 @@ import os
 import shutil
 import tarfile
 import tempfile
+import time
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Final
 
 from corral.base.errors import ClusterError
+from corral.base.firstround import first_round
 from corral.base.ids import NodeId
 from corral.config.schema import ClusterConfig, NodeConfig
 from corral.config.text import dumps
@@ -43,7 +45,7 @@ def make(directory: Path, config: ClusterConfig, prefix: str) -> None:
         roots = {entry.id: new / f"root-{entry.id}" for entry in config.nodes}
         for root in roots.values():
             (root / STATE).parent.mkdir(parents=True)
-        first_states(config, lambda node: roots[node] / STATE)
+        first_states(config, lambda node: roots[node] / STATE, first_round(int(time.time())))
         for entry in config.nodes:
             create_node(new / "pki", entry.id)
             for_systemd = unit.installed(prefix, entry.id, config.recover_ns, config.cman.provider)

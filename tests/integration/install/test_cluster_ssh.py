@@ -26,6 +26,10 @@ printf '#!/bin/sh\\necho libvirtd \\\\(libvirt\\\\) 11.3.0\\n' | tee libvirtd > 
 chmod +x libvirtd virtqemud
 """
 NO_RESTART = "printf '[Service]\\nRestart=no\\n' >> /etc/systemd/system/corrald.service; systemctl daemon-reload"
+TOKEN = """/opt/corral/bin/python -c '
+import corral
+with corral.sync.connect() as cluster, cluster.lockspace("tokens").lock("one") as held:
+    print(held.token)'"""
 
 pytestmark = [
     pytest.mark.slow,
@@ -141,6 +145,7 @@ def test_a_survivor_takes_over_and_the_old_majority_cannot_mount(site):
     """HOST-7, without reservations."""
     assert "has a quorum" in site.corral("cluster takeover alpha --yes", 3)
     site.run("beta", "echo synced > /srv/vms/last; sync /srv/vms")
+    token = int(site.run("beta", TOKEN))
     for name in NAMES[1:]:
         site.run(name, f"{NO_RESTART}; pkill -STOP -f 'opt/[c]orral'")
     until(lambda: "NO_QUORUM" in site.run("alpha", "sleep 4; corral health; true"), "the loss of the quorum")
@@ -155,6 +160,7 @@ def test_a_survivor_takes_over_and_the_old_majority_cannot_mount(site):
     for _ in range(2):
         assert "goes on with alpha" in site.from_page("majority-lost.md", "cluster takeover alpha", "--yes")
     assert site.run("alpha", "cat /srv/data/greeting /srv/vms/last") == "hello\nsynced\n"
+    assert int(site.run("alpha", TOKEN)) > token, "DLM-2"
     for name in NAMES[1:]:
         site.run(name, "systemctl start corrald")
     until(

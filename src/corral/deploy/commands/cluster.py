@@ -6,6 +6,7 @@ Each command first makes its plan, and changes nothing before `approve` has retu
           write to that LUN either, nor remove a key from it. It switches off no survivor that has answered it.
 """
 
+import time
 import uuid
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
@@ -15,6 +16,7 @@ from msgspec.structs import replace
 
 from corral.asking import answer_to
 from corral.base.errors import ClusterError, ConfigurationError
+from corral.base.firstround import first_round
 from corral.base.ids import NodeId
 from corral.base.troubles import Troubles, lines_of
 from corral.config.schema import ClusterConfig
@@ -123,7 +125,9 @@ class WholeCluster:
         mounting = self._mounting(hosts, with_standby=True)
         self._approve([*plan, _line(mounting, SEIZE), _line(hosts, "start corrald, and mount")], question)
         waiting.run("end the mounts and corrald", lambda _, host: host.stop())
-        waiting.run("become a cluster with a new uuid", lambda node, _: machines[node].restart_as_new(new, node))
+        rounds = hosts.run("read the last round", lambda node, _: machines[node].highest_round(self._tell), quiet=True)
+        round = first_round(int(time.time()), max(rounds.values()))  # DLM-2: The tokens of locks go on rising.
+        waiting.run("become a cluster with a new uuid", lambda node, _: machines[node].restart_as_new(new, node, round))
         site.replace_cluster(new)
         self._config = new
         failed, failures = seize(mounting, is_running=bool(self._running(hosts).nodes)), Failures()

@@ -1,5 +1,6 @@
 """A machine with corral in its usual places, which becomes a node or stops being one. Each step may be repeated."""
 
+import base64
 import shlex
 import shutil
 import tempfile
@@ -11,9 +12,11 @@ import msgspec
 
 from corral.api.transport import uses_ip
 from corral.base.capabilities import Capability
+from corral.base.errors import PeerError
 from corral.base.hostmounts import split_options
 from corral.base.ids import NodeId
 from corral.base.troubles import refuse
+from corral.base.world import StoreDamaged
 from corral.config.schema import ClusterConfig, NodeConfig, parse
 from corral.config.text import dumps
 from corral.corrald.fstab import NO_MOUNT
@@ -21,7 +24,7 @@ from corral.deploy import agents, archives, firewall
 from corral.deploy.adapters import probe
 from corral.deploy.adapters.shell import Failed, Shell
 from corral.deploy.facts import Facts, Identity
-from corral.deploy.firststate import first_states
+from corral.deploy.firststate import first_states, highest_round
 from corral.deploy.reach import checks, scripts
 from corral.deploy.reach.hosts import Failures, Outdated
 from corral.deploy.shares import Share
@@ -186,10 +189,22 @@ class Machine:
         """Returns those nodes whose corrald accepts a connection from this machine."""
         return firewall.accepting(self._shell, entries)
 
-    def restart_as_new(self, config: ClusterConfig, node: NodeId) -> None:
-        """Gives a stopped node the configuration and the first state of a new cluster. It keeps its certificate."""
+    def highest_round(self, tell: Tell) -> int:
+        """Returns the highest round that this node has stored. A damaged state does not prevent a takeover."""
+        rounds = [0]
+        for line in self._run(f"echo {MARK}\n{scripts.ROUNDS}").partition(f"{MARK}\n")[2].splitlines():
+            path, _, content = line.partition(" ")
+            try:
+                rounds.append(highest_round(base64.b64decode(content), path))
+            except (StoreDamaged, PeerError) as error:
+                tell(f"{self.name}: the tokens of locks follow the clock and the other survivors, because {error}")
+        return max(rounds)
+
+    def restart_as_new(self, config: ClusterConfig, node: NodeId, round: int) -> None:
+        """Gives a stopped node the configuration and the first state of a new cluster, whose rounds begin above
+        `round`. It keeps its certificate."""
         with tempfile.TemporaryDirectory(prefix="corral-node-") as directory:
-            first_states(config, lambda each: Path(directory, str(each)))
+            first_states(config, lambda each: Path(directory, str(each)), round)
             write_file(Path(directory, str(node), "cluster.toml"), dumps(config).encode(), 0o600)
             self._run(scripts.TAKE_OVER, Path(shutil.make_archive(f"{directory}/new", "tar", f"{directory}/{node}")))
 

@@ -72,6 +72,13 @@ rm -f /etc/systemd/system/corrald.service.d/reload.conf /etc/systemd/system/corr
 for each in /var/lib/corral /etc/corral; do [ ! -e $each ] || mv -T --backup=t $each $each.old; done
 """
 
+# Prints a line for each store with rounds. An interrupted takeover has moved the present one aside.
+ROUNDS: Final = """\
+for each in /var/lib/corral/lift.store /var/lib/corral/before-takeover/lift.store; do
+    [ ! -e $each ] || { content=$(base64 -w 0 $each); echo "$each $content"; }
+done
+"""
+
 # The configuration comes last, because it shows that this step is done. The former files stay for an examination.
 TAKE_OVER: Final = """\
 umask 077
