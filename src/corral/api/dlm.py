@@ -224,7 +224,8 @@ class Request(msgspec.Struct, array_like=True, gc=False):
     `op`: "lock" | "convert" | "unlock" | "cancel" | "purge" | "query". `lock` names the handle for the next three.
     `owner` is 0 for the default (the handle itself) or any number that the client chooses (POSIX owners, transactions).
     All locks and waits of one client with the same number count as one owner's when the lock manager looks for
-    deadlocks; with 0 each lock counts for itself. `Lockspace.lock` numbers the tasks of the program.
+    deadlocks; with 0 each lock counts for itself. `Lockspace.lock` numbers the tasks of the program. In a "convert" it
+    names the owner that waits, if that is not the one of the lock.
 
     `range` is (first, last), both inclusive, 0 to 2**64 - 1: the lock covers this part of the resource only, and
     conflicts with no lock outside it. None: the whole resource; in a "convert" the range stays. A conversion to another

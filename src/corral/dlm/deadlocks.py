@@ -192,7 +192,7 @@ class Deadlocks:
             self._long.add(lock, since)
             found = self._long.get(lock_id)
             # A lock that is an owner of its own and holds nothing yet keeps no other operation waiting.
-            if found is not None and (lock.owner or lock.granted > 0):
+            if found is not None and (found.owner[0] >= 0 or lock.granted > 0):
                 self._due[found.kind] = None
                 if found.kind not in self._repeated:
                     self._repeat(now, found.kind, AGAIN_NS)

@@ -58,7 +58,7 @@ from corral.dlm.events import (
 from corral.dlm.operations import LEAVING, LOST, RECOVERING, RUNNING, STOPPED, Operations
 from corral.dlm.orphans import Orphans
 from corral.dlm.queries import Queries
-from corral.dlm.recovery import DONE, STAGE_NAMES, UNLOCK, Recovery
+from corral.dlm.recovery import DONE, STAGE_NAMES, UNLOCK, Recovery, break_cycles, refuse_unqueued
 from corral.dlm.requests import Requests
 from corral.dlm.resource import EMPTY, Effects, Resource
 from corral.dlm.space import FROZEN_MAX, TOSS_NS, LockspaceCounters
@@ -446,10 +446,10 @@ class LockspaceEngine:
         effects: Effects = []
         for resource in resources:
             if resource.recover_grant:
-                resource.break_cycles(effects)
+                break_cycles(resource, effects)
             resource.grant_pending(effects)
             if resource.recover_grant:
-                resource.refuse_unqueued(effects)
+                refuse_unqueued(resource, effects)
         self.operations.apply(now, effects)
 
     def _depart(self, departure: Departure) -> None:

@@ -84,6 +84,19 @@ VALUE_TRANSFER: Final[tuple[tuple[int, ...], ...]] = (
 )
 
 
+def _conflicting(mode: int) -> int:
+    """Returns the set of modes that conflict with this one. A set has the bit (mode - IV) for each."""
+    return sum([1 << (held - IV) for held in range(IV, EX + 1) if not COMPATIBLE[mode][held]])
+
+
+CONFLICTING: Final = tuple(map(_conflicting, range(NL, EX + 1)))
+# For each set of modes, the bits of those that conflict with one of them.
+CONFLICTING_ANY: Final = tuple(
+    sum([1 << (held - IV) for held in range(IV, EX + 1) if modes & _conflicting(held)])
+    for modes in range(2 << (EX - IV))
+)
+
+
 def is_middle(granted: int, asked: int) -> bool:
     """PR <-> CW: neither mode is higher, so as long as the outcome is unknown, the granted mode is unknown as well."""
     return (granted == PR and asked == CW) or (granted == CW and asked == PR)

@@ -31,7 +31,7 @@ settled to one mode for all, and to CR with ranges; abandoned rounds as above.
 from collections.abc import Iterator
 from typing import Final, final
 
-from corral.api.dlm import CONVDEADLK, CR, CW, DEMOTED, EUNLOCK, IV, IVVALBLK, NL, NOQUEUE, PR, VALBLK
+from corral.api.dlm import CONVDEADLK, CR, CW, DEMOTED, EUNLOCK, IV, IVVALBLK, NL, NODLCKWT, NOQUEUE, PR, VALBLK
 from corral.base.ids import NAME_MAX, MemberId
 from corral.base.time import Instant
 from corral.base.view import Round
@@ -39,8 +39,18 @@ from corral.dlm.departure import HandedOver, restore
 from corral.dlm.extent import Extent, common, illegal, overlap, within
 from corral.dlm.extentindex import ExtentIndex
 from corral.dlm.master import LOCK_ID_MAX, Mastering, purge
-from corral.dlm.modes import COMPATIBLE, FLAGS_ALL, VALUE_TRANSFER, WRITE, alternative, is_down, least
-from corral.dlm.resource import HANDLE_MAX, NEW, QUEUED, Effects, LockEntry, Resource, have_one_owner
+from corral.dlm.modes import COMPATIBLE, EAGAIN, EDEADLK, FLAGS_ALL, VALUE_TRANSFER, WRITE, alternative, is_down, least
+from corral.dlm.resource import (
+    CONVERTING,
+    HANDLE_MAX,
+    NEW,
+    QUEUED,
+    Effects,
+    LockEntry,
+    Resource,
+    blocks,
+    have_one_owner,
+)
 from corral.dlm.space import TOKEN_SHIFT, Space, directory_of
 from corral.dlm.wire import CHUNK, CHUNK_BYTES, Claim, Masters, Names, Reached, RecoverLock, RecoverLocks, ResourceValue
 
@@ -189,7 +199,7 @@ class Recovery:
             if lock.granted == IV:  # the last mode its holder knew is neither the requested one nor the alternative
                 lock.granted = PR if CW in (lock.requested, alternative(lock.requested, lock.flags)) else CW
         resource.granted.clear()
-        resource.index = None
+        resource.index = resource.holders = None
         resource.converting.clear()
         resource.value = None
         resource.value_sequence = 0
@@ -378,7 +388,7 @@ class Recovery:
         asked = lock.requested
         if record.requested == IV:
             lock.requested = IV
-        lock.resource.install(lock)
+        install(lock.resource, lock)
         if record.requested == IV and lock.pending == CONVERT:
             lock.requested = asked  # the conversion is requested again after Finish
 
@@ -426,7 +436,7 @@ class Recovery:
         copy.current = record.current
         copy.informed = record.informed
         self._mastering.adopt(copy)
-        resource.install(copy)
+        install(resource, copy)
         self._space.counters.recovered += 1
 
     def _sane(self, record: RecoverLock) -> bool:
@@ -526,6 +536,49 @@ class Recovery:
         self._space.become_master(resource, floor)
         if len(resource.granted) + len(resource.converting) > 1:
             self._space.counters.conflicts += _count_conflicts(resource)
+
+
+def install(resource: Resource, lock: LockEntry) -> None:
+    """Adds a lock with the mode that its holder reports. With a `requested` mode it is converting."""
+    if lock.extent is not None or lock.wanted is not None:
+        resource.ranged = True
+    if lock.requested == IV:
+        resource.add_granted(lock)
+    else:
+        resource.enqueue(lock, CONVERTING)
+
+
+def break_cycles(resource: Resource, effects: Effects) -> None:
+    """Ends cycles, in which each conversion waits for the granted mode of the next, in whatever order.
+
+    The old master may not have queued all of these conversions yet, and so not have checked them. The last
+    conversion of a cycle fails or is demoted.
+    """
+    while True:
+        left = [lock for lock in resource.converting if lock.granted > NL]  # the others block no lock
+        while True:
+            free = [lock for lock in left if not any(blocks(other, lock) for other in left)]
+            if not free:
+                break
+            left = [lock for lock in left if lock not in free]
+        victims = [lock for lock in left if not lock.flags & NODLCKWT and any(blocks(lock, other) for other in left)]
+        if not victims:
+            return
+        victim = victims[-1]
+        if victim.flags & CONVDEADLK:
+            victim.granted = NL
+            victim.result_flags |= DEMOTED
+        else:
+            resource.back_to_granted(victim)
+            effects.append((victim, EDEADLK))
+
+
+def refuse_unqueued(resource: Resource, effects: Effects) -> None:
+    """Ends NOQUEUE conversions. They are queued only because their granted mode was unknown."""
+    for lock in tuple(resource.converting):
+        if lock.flags & NOQUEUE:
+            resource.back_to_granted(lock)
+            effects.append((lock, EAGAIN))
 
 
 def _count_conflicts(resource: Resource) -> int:

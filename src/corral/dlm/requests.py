@@ -256,6 +256,8 @@ class Requests:
         if check_convert(lock.granted, asked.mode, asked.flags & _CHECKED):
             return EINVAL
         self._load(lock, asked)
+        if asked.owner and asked.owner != lock.owner:
+            self._operations.long.set_waiter(lock.id, asked.owner)
         lock.operation += 1
         self._operations.begin(now, lock, CONVERT, cookie, asked.timeout_ns)
         return 0

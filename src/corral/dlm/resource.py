@@ -60,7 +60,17 @@ from corral.base.ids import MemberId
 from corral.base.time import FOREVER, Instant
 from corral.dlm.extent import Extent, overlap
 from corral.dlm.extentindex import ExtentIndex
-from corral.dlm.modes import COMPATIBLE, EAGAIN, EDEADLK, READ, VALUE_TRANSFER, WRITE, alternative
+from corral.dlm.modes import (
+    COMPATIBLE,
+    CONFLICTING,
+    CONFLICTING_ANY,
+    EAGAIN,
+    EDEADLK,
+    READ,
+    VALUE_TRANSFER,
+    WRITE,
+    alternative,
+)
 
 QUEUED: Final = 1  # the operation waits; its completion comes as an effect of another one
 
@@ -77,14 +87,6 @@ _NO: Final = 0
 _CYCLE: Final = -1
 
 CROWD: Final = 16  # granted locks above which a request consults `Resource.modes` before it examines each of them
-
-
-def _conflicting(mode: int) -> int:
-    """The bits of `Resource.modes` that conflict with this mode."""
-    return sum([1 << (held - IV) for held in range(IV, EX + 1) if not COMPATIBLE[mode][held]])
-
-
-_CONFLICTING: Final = tuple(map(_conflicting, range(NL, EX + 1)))
 
 
 @final
@@ -205,8 +207,12 @@ class Resource:
         "complete",
         "confirmed",
         "converting",
+        "converts_from",
+        "converts_to",
+        "converts_unordered",
         "copies",
         "granted",
+        "holders",
         "index",
         "looking",
         "master",
@@ -232,7 +238,12 @@ class Resource:
         self.converting = EMPTY
         self.waiting = EMPTY
         self.index: ExtentIndex[LockEntry] | None = None  # With it, `granted` has no order.
-        self.modes = 0  # bit (mode - IV) for the mode of each lock in `granted`, and perhaps for others
+        self.modes = 0  # bit (mode - IV) for each mode above NL in `granted`, and perhaps for others
+        self.holders: dict[LockEntry, None] | None = None  # the result of `above_null` for a crowd, once it was needed
+        # Bits as in `modes` for the granted and the acceptable modes in `converting`, and perhaps for others.
+        self.converts_from = 0
+        self.converts_to = 0
+        self.converts_unordered = False  # A lock in `converting` may have NOORDER.
         self.all_called = False  # each lock in `granted` that is above NL has received a callback for EX
         self.value: bytes | None = None
         self.value_sequence = 0
@@ -265,7 +276,7 @@ class Resource:
                 self._call_blockers(self.granted, lock, effects)
                 self._call_blockers(self.converting, lock, effects)
             return EAGAIN
-        self._enqueue(lock, WAITING)
+        self.enqueue(lock, WAITING)
         if not lock.flags & RECORD:
             self._call_blockers(self.granted, lock, effects)
         return QUEUED
@@ -295,7 +306,7 @@ class Resource:
             lock.requested = IV
             return EAGAIN
         self._remove_granted(lock)
-        self._enqueue(lock, CONVERTING)
+        self.enqueue(lock, CONVERTING)
         self._call_blockers(self.granted, lock, effects)
         return QUEUED
 
@@ -313,7 +324,7 @@ class Resource:
         """Remove a waiting request, or end a conversion in its granted mode: ECANCEL. 0: there is nothing to cancel."""
         lock.result_flags = 0
         if lock.status == CONVERTING:
-            self._back_to_granted(lock)
+            self.back_to_granted(lock)
         elif lock.status == WAITING:
             self._stop_waiting(lock)
             lock.status = NEW
@@ -342,8 +353,11 @@ class Resource:
             self.ranged = False
             self.overtaking = False
             self.index = None
+            self.holders = None
 
     def _remove_granted(self, lock: LockEntry) -> None:
+        if self.holders is not None:
+            self.holders.pop(lock, None)
         index = self.index
         if index is None:
             self.granted.remove(lock)
@@ -358,6 +372,23 @@ class Resource:
         """Enters a granted lock whose mode or extent is new. A lock without a place is the last one of the list."""
         index.places.setdefault(lock, len(self.granted) - 1)
         index.put(lock, lock.granted, lock.extent)
+
+    def above_null(self) -> Iterable[LockEntry]:
+        """Returns at least those locks of `granted` that are above NL, in their order."""
+        if self.ranged or len(self.granted) <= CROWD:
+            return self.granted
+        if self.holders is None:
+            self.holders = {lock: None for lock in self.granted if lock.granted != NL}
+        return self.holders
+
+    def _note_holder(self, holders: dict[LockEntry, None], lock: LockEntry) -> None:
+        """Enters a lock of `granted` whose mode is new."""
+        if lock.granted == NL:
+            holders.pop(lock, None)
+        elif lock in holders or not holders or self.granted[-1] is lock:
+            holders[lock] = None
+        else:
+            self.holders = None  # Its place among the others is not known.
 
     def granted_near(self, mode: int, extent: Extent) -> Iterable[LockEntry]:
         """Returns at least those locks of `granted` that exclude `mode` in `extent`."""
@@ -376,65 +407,18 @@ class Resource:
         else:
             self.waiting.remove(lock)
 
-    def install(self, lock: LockEntry) -> None:
-        """Recovery: add a lock with the mode that its holder reports. With a `requested` mode it is converting."""
-        if lock.extent is not None or lock.wanted is not None:
-            self.ranged = True
-        if lock.requested == IV:
-            self._add_granted(lock)
-        else:
-            self._enqueue(lock, CONVERTING)
-
-    def break_cycles(self, effects: Effects) -> None:
-        """Recovery: end cycles, in which each conversion waits for the granted mode of the next, in whatever order.
-
-        The old master may not have queued all of these conversions yet, and so not have checked them. The last
-        conversion of a cycle fails or is demoted.
-        """
-        while True:
-            left = [lock for lock in self.converting if lock.granted > NL]  # the others block no lock
-            while True:
-                free = [lock for lock in left if not any(_blocks(other, lock) for other in left)]
-                if not free:
-                    break
-                left = [lock for lock in left if lock not in free]
-            victims = [
-                lock for lock in left if not lock.flags & NODLCKWT and any(_blocks(lock, other) for other in left)
-            ]
-            if not victims:
-                return
-            victim = victims[-1]
-            if victim.flags & CONVDEADLK:
-                victim.granted = NL
-                victim.result_flags |= DEMOTED
-            else:
-                self._back_to_granted(victim)
-                effects.append((victim, EDEADLK))
-
-    def end_recovery(self) -> None:
-        """The requests that waited at the lost master have arrived by now."""
-        self.recovered = False
-        if self.idle:
-            self.value = None
-            self.value_sequence = 0
-
-    def refuse_unqueued(self, effects: Effects) -> None:
-        """Recovery: end NOQUEUE conversions. They are queued only because their granted mode was unknown."""
-        for lock in tuple(self.converting):
-            if lock.flags & NOQUEUE:
-                self._back_to_granted(lock)
-                effects.append((lock, EAGAIN))
-
-    def _back_to_granted(self, lock: LockEntry) -> None:
+    def back_to_granted(self, lock: LockEntry) -> None:
         self.converting.remove(lock)
-        self._add_granted(lock)
+        self.add_granted(lock)
         lock.requested = IV
 
-    def _add_granted(self, lock: LockEntry) -> None:
+    def add_granted(self, lock: LockEntry) -> None:
         lock.status = GRANTED
         self.granted = joined(self.granted, lock)
         self.modes |= 1 << (lock.granted - IV)
         self.all_called = False
+        if self.holders is not None:
+            self._note_holder(self.holders, lock)
         if self.index is not None:
             self._index_granted(self.index, lock)
 
@@ -466,7 +450,8 @@ class Resource:
     def grant_pending(self, effects: Effects) -> None:
         """Grant conversions, then new requests; then send a callback to each holder that blocks a request that still
         waits."""
-        self._grant_converting(effects)
+        if self.converting:
+            self._grant_converting(effects)
         if self.ranged or self.overtaking:
             for lock in tuple(self.waiting):
                 if self._try(lock, False) == _YES:
@@ -478,16 +463,14 @@ class Resource:
                 effects.append((lock, 0))
         if not self.converting:
             self.recover_grant = False
-        high = IV
-        concurrent_write = False
-        for queue in (self.converting, self.waiting):
-            for lock in queue:
-                if queue is self.converting and self._closes_cycle(lock):
-                    continue  # it cannot be granted, whichever holder gives way
-                high = max(high, lock.requested)
-                concurrent_write = concurrent_write or lock.requested == CW
-                if high == EX:
-                    break  # no mode is higher, and ten thousand locks may wait behind this one
+        asked = self._asked_by_conversions() if self.converting else 0
+        high = asked.bit_length() - 1 + IV if asked else IV
+        concurrent_write = bool(asked & 1 << (CW - IV))
+        for lock in self.waiting:
+            high = max(high, lock.requested)
+            concurrent_write = concurrent_write or lock.requested == CW
+            if high == EX:
+                break  # no mode is higher, and ten thousand locks may wait behind this one
         if high == IV:
             return
         if self.ranged:
@@ -496,12 +479,45 @@ class Resource:
         if self.all_called:
             return
         self.all_called = high == EX
-        for holder in self.granted:
+        for holder in self.above_null():
             if not _needs_callback(holder, high, concurrent_write):
                 continue
             mode = CW if concurrent_write and high == PR and holder.granted == PR else high
             effects.append((holder, mode))
             holder.highbast = high
+
+    def _asked_by_conversions(self) -> int:
+        """Returns the bits of the modes for which conversions wait, up to the first one that waits for EX."""
+        asked = 0
+        for lock in self.converting:
+            if self._closes_cycle(lock):
+                continue  # it cannot be granted, whichever holder gives way
+            asked |= 1 << (lock.requested - IV)
+            if lock.requested == EX or asked == self.converts_to:
+                return asked
+        self._summarize_conversions()
+        return asked
+
+    def _summarize_conversions(self) -> None:
+        self.converts_from = self.converts_to = 0
+        self.converts_unordered = False
+        for lock in self.converting:
+            self._note_conversion(lock)
+
+    def _note_conversion(self, lock: LockEntry) -> None:
+        self.converts_from |= 1 << (lock.granted - IV)
+        self.converts_to |= 1 << (lock.requested - IV)
+        if lock.flags & (ALTPR | ALTCW) and (other := alternative(lock.requested, lock.flags)) != IV:
+            self.converts_to |= 1 << (other - IV)
+        self.converts_unordered = self.converts_unordered or bool(lock.flags & NOORDER)
+
+    def _all_wait_with_the_first(self) -> bool:
+        """Returns whether nothing can happen to any conversion while the first one must wait. None of them may wait for
+        the mode of another, and they must keep their order or all request the same mode (DLM-13)."""
+        asked = self.converts_to
+        if self.ranged or self.converts_from & CONFLICTING_ANY[asked]:
+            return False
+        return not (self.recover_grant or self.converts_unordered) or not asked & (asked - 1)
 
     def _call_overlapping(self, effects: Effects) -> None:
         """Sends blocking callbacks as the end of `grant_pending` does, but each holder receives only the modes of locks
@@ -520,6 +536,11 @@ class Resource:
 
     def _grant_converting(self, effects: Effects) -> None:
         """Try every conversion. Begin again at the front after each pass that granted or demoted one."""
+        if self._all_wait_with_the_first():
+            while self.converting and self._try(lock := self.converting[0], False) == _YES:
+                self.grant(lock)
+                effects.append((lock, 0))
+            return
         again = True
         demotions = 1  # one restart for demotions, as in Linux: a second would have the same result
         while again:
@@ -539,6 +560,7 @@ class Resource:
                     lock.highbast = lock.requested
                     if not COMPATIBLE[lock.requested][lock.granted]:
                         effects.append((lock, lock.requested))
+        self._summarize_conversions()
 
     def _try(self, lock: LockEntry, now: bool) -> int:
         """May `lock` be granted? This may demote it (CONVDEADLK) or change its requested mode (ALTPR, ALTCW)."""
@@ -573,18 +595,19 @@ class Resource:
         crowded = len(self.granted) > CROWD
         if self.ranged or flags & RECORD:
             for other in self.granted_near(lock.requested, lock.wanted):
-                if _blocks(other, lock):
+                if blocks(other, lock):
                     return False
-        elif not crowded or self.modes & _CONFLICTING[lock.requested]:
-            for other in self.granted:
+        elif not crowded or self.modes & CONFLICTING[lock.requested]:
+            for other in self.above_null() if crowded else self.granted:
                 if not compatible[other.granted] and other is not lock:
                     return False
             if crowded:
-                self.modes = sum({1 << (other.granted - IV) for other in self.granted})
+                self.modes = sum({1 << (other.granted - IV) for other in self.above_null()})
         converting = self.converting
-        for other in converting:
-            if not compatible[other.granted] and _blocks(other, lock):
-                return False
+        if converting and self.converts_from & CONFLICTING[lock.requested]:
+            for other in converting:
+                if not compatible[other.granted] and blocks(other, lock):
+                    return False
         if lock.granted != IV:
             if unordered:
                 return True
@@ -619,8 +642,8 @@ class Resource:
         """
         if self.ranged:
             return self._closes_long_cycle(lock)
-        if lock.granted == NL:
-            return False  # it blocks no other lock; and thousands of such conversions may wait
+        if not self.converts_to & CONFLICTING[lock.granted]:
+            return False  # It blocks no other conversion, of which thousands may wait.
         ahead = True
         mine = COMPATIBLE[lock.granted]
         for other in self.converting:
@@ -642,7 +665,7 @@ class Resource:
             for other in queue:
                 if other is asking:
                     before = False
-                elif _blocks(other, asking) or (before and overlap(other.wanted, asking.wanted)):
+                elif blocks(other, asking) or (before and overlap(other.wanted, asking.wanted)):
                     if other is lock:
                         return True
                     if other not in seen:
@@ -673,6 +696,8 @@ class Resource:
         lock.requested = IV
         self.modes |= 1 << (lock.granted - IV)
         self.all_called = False
+        if self.holders is not None:
+            self._note_holder(self.holders, lock)
         if self.ranged:
             if lock.extent is not None and lock.value_sequence != self.value_sequence:
                 lock.current = False  # other locks could write outside this lock's extent
@@ -684,7 +709,7 @@ class Resource:
         self.token = token
         lock.token = token
 
-    def _enqueue(self, lock: LockEntry, status: int) -> None:
+    def enqueue(self, lock: LockEntry, status: int) -> None:
         """Add the lock to the queue of conversions or of new requests, according to `status`."""
         lock.status = status
         if status == WAITING and lock.flags & (NOORDER | EXPEDITE):
@@ -696,6 +721,7 @@ class Resource:
             queue = joined(queue, lock)
         if status == CONVERTING:
             self.converting = queue
+            self._note_conversion(lock)
         else:
             self.waiting = queue
 
@@ -704,7 +730,7 @@ class Resource:
             return
         mode = asking.requested
         compatible = COMPATIBLE[mode]
-        for holder in queue:
+        for holder in self.above_null() if queue is self.granted else queue:
             if holder is asking or compatible[holder.granted] or not overlap(asking.wanted, holder.extent):
                 continue
             # PR and CW block each other, though neither is higher: only an EX callback makes this callback superfluous.
@@ -759,7 +785,7 @@ def _needs_callback(holder: LockEntry, high: int, concurrent_write: bool) -> boo
     return holder.highbast < high and not COMPATIBLE[high][holder.granted]
 
 
-def _blocks(holder: LockEntry, asking: LockEntry) -> bool:
+def blocks(holder: LockEntry, asking: LockEntry) -> bool:
     return (
         holder is not asking
         and not COMPATIBLE[asking.requested][holder.granted]

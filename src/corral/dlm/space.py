@@ -268,7 +268,10 @@ class Space:
                 return
             self.tossed.popleft()
             limit -= 1
-            resource.end_recovery()
+            resource.recovered = False  # The requests that waited at the lost master have arrived by now.
+            if resource.idle:
+                resource.value = None
+                resource.value_sequence = 0
             if resource.tossed == USED_SINCE and resource.unused:
                 resource.tossed = TOSSED
                 self.tossed.append((now + self.toss_ns, resource))

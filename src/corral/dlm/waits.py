@@ -3,7 +3,8 @@ waits, on the master, and the waits of a lock's owner, on the lock's member. `de
 
 An *owner* is a client with the `owner` of its requests. A lock with owner 0 is an owner of its own. All waits of an
 owner count together, because a program that waits for one of them does not release the locks of the others. Programs
-that work on several things at once therefore use one number for each (`Lockspace.lock` numbers tasks).
+that work on several things at once therefore use one number for each (`Lockspace.lock` numbers tasks). A conversion
+can name another owner that waits for it, while the lock stays with its own.
 """
 
 from collections.abc import Iterator
@@ -11,12 +12,12 @@ from heapq import nsmallest
 from itertools import islice
 from typing import Final, TypeAlias, final
 
-from corral.api.dlm import EXPEDITE, IV, NODLCKBLK, NOORDER
+from corral.api.dlm import ALTCW, ALTPR, EX, EXPEDITE, IV, NL, NODLCKBLK, NOORDER
 from corral.base.ids import MemberId
 from corral.base.time import Instant
 from corral.dlm.extent import Extent, overlap
-from corral.dlm.modes import COMPATIBLE, alternative
-from corral.dlm.resource import CONVERTING, WAITING, LockEntry, Resource
+from corral.dlm.modes import COMPATIBLE, CONFLICTING, alternative
+from corral.dlm.resource import CONVERTING, EMPTY, WAITING, LockEntry, Resource
 from corral.dlm.wire import Blocker
 
 BLOCKERS_MAX: Final = 256  # of one operation
@@ -31,16 +32,20 @@ def alike(lock: LockEntry) -> Alike:
     return lock.resource.name, lock.requested, lock.wanted, lock.flags & (NOORDER | EXPEDITE)
 
 
+def _owner_key(lock: LockEntry, owner: int) -> tuple[int, int]:
+    return (lock.address >> 32, owner) if owner else (-1, lock.id)
+
+
 @final
 class LongWait:
     """An operation that has waited for a while, with its places in the tables below."""
 
     __slots__ = ("kind", "lock", "owner", "since")
 
-    def __init__(self, lock: LockEntry, since: Instant) -> None:
+    def __init__(self, lock: LockEntry, since: Instant, owner: int) -> None:
         self.lock = lock
         self.since = since
-        self.owner = (lock.address >> 32, lock.owner) if lock.owner else (-1, lock.id)
+        self.owner = _owner_key(lock, owner)
         self.kind = alike(lock)
 
 
@@ -49,13 +54,14 @@ class LongWaits:
     """The long waits of this process: by lock, by owner, and by what they wait for. Each table is in order of time.
 
     `breakable`: locks whose operation fails if it is in a deadlock. `cycles`: known deadlocks. `count`: the number of
-    breakable locks, known deadlocks and long waits; 0 if there is nothing to look after. `closing`: waits of owners for
-    whom another wait has ended. Its grant can close a cycle."""
+    all entries; 0 if there is nothing to look after. `closing`: waits of owners for whom another wait has ended. Its
+    grant can close a cycle."""
 
     def __init__(self) -> None:
         self._waits: dict[int, LongWait] = {}
         self._owners: dict[tuple[int, int], dict[int, LongWait]] = {}
         self._kinds: dict[Alike, dict[int, LongWait]] = {}
+        self._waiters: dict[int, int] = {}  # by lock, the other owner that waits for its conversion
         self.breakable: set[int] = set()
         self.cycles = 0
         self.closing: dict[Alike, None] = {}
@@ -69,11 +75,15 @@ class LongWaits:
         self.breakable.add(lock_id)
         self._count()
 
+    def set_waiter(self, lock_id: int, owner: int) -> None:
+        self._waiters[lock_id] = owner
+        self._count()
+
     def _count(self) -> None:
-        self.count = len(self._waits) + len(self.breakable) + self.cycles
+        self.count = len(self._waits) + len(self._waiters) + len(self.breakable) + self.cycles
 
     def add(self, lock: LockEntry, since: Instant) -> None:
-        wait = LongWait(lock, since)
+        wait = LongWait(lock, since, self._waiters.get(lock.id, lock.owner))
         self._waits[lock.id] = wait
         self._owners.setdefault(wait.owner, {})[lock.id] = wait
         self._kinds.setdefault(wait.kind, {})[lock.id] = wait
@@ -82,6 +92,7 @@ class LongWaits:
     def remove(self, lock: LockEntry) -> None:
         """Forgets the wait of a lock whose operation has ended."""
         self.breakable.discard(lock.id)
+        self._waiters.pop(lock.id, None)
         wait = self._waits.pop(lock.id, None)
         self._count()
         if wait is None:
@@ -90,7 +101,7 @@ class LongWaits:
         del owned[lock.id], kind[lock.id]
         if not owned:
             del self._owners[wait.owner]
-        for other in islice(owned.values(), OWN_MAX):
+        for other in self.of_owner(lock):
             self.closing[other.kind] = None
         if not kind:
             del self._kinds[wait.kind]
@@ -99,6 +110,7 @@ class LongWaits:
         self._waits.clear()
         self._owners.clear()
         self._kinds.clear()
+        self._waiters.clear()
         self.closing.clear()
         self.breakable.clear()
         self.cycles = self.count = 0
@@ -112,9 +124,10 @@ class LongWaits:
         return None if waits is None else waits[next(reversed(waits))]
 
     def of_owner(self, lock: LockEntry) -> list[LongWait]:
-        """Returns the long waits of the owner of `lock`."""
-        key = (lock.address >> 32, lock.owner) if lock.owner else (-1, lock.id)
-        return list(islice(self._owners.get(key, {}).values(), OWN_MAX))
+        """Returns the long waits that delay the release of `lock`: those of its owner, and its own conversion."""
+        key, own = _owner_key(lock, lock.owner), self._waits.get(lock.id)
+        waits = list(islice(self._owners.get(key, {}).values(), OWN_MAX))
+        return waits if own is None or own.owner == key else [own, *waits[: OWN_MAX - 1]]
 
     def after(self, lock_id: int, limit: int) -> list[LongWait]:
         """Returns the long waits whose lock has a higher number than `lock_id`, in the order of these numbers."""
@@ -129,20 +142,25 @@ def find_blockers(resource: Resource, lock: LockEntry, me: MemberId) -> list[Blo
     asked."""
     if lock.status not in (CONVERTING, WAITING):
         return []
+    converting = resource.converting if resource.converts_from & CONFLICTING[EX] else EMPTY
     held = [
-        other for queue in (resource.granted, resource.converting) for other in queue if not other.flags & NODLCKBLK
+        other
+        for queue in (resource.above_null(), converting)
+        for other in queue
+        if other.granted != NL and not other.flags & NODLCKBLK
     ]
     found = {
         (other.holder, other.id): _blocker(other, me, None)
         for other in held
         if other is not lock and _excludes(other, lock)
     }
-    if not lock.flags & (NOORDER | EXPEDITE):
-        seen: set[Alike] = set()
+    if len(found) < len(held) and not lock.flags & (NOORDER | EXPEDITE):
+        seen: dict[tuple[int, int, Extent], int] = {}
         for earlier in islice(_before(resource, lock), QUEUE_MAX):
-            if alike(earlier) in seen and earlier.granted == IV:
-                continue  # it waits for the same locks as one before it
-            seen.add(alike(earlier))
+            asked = earlier.requested, earlier.flags & (ALTPR | ALTCW), earlier.wanted
+            seen[asked] = count = seen.get(asked, 0) + 1
+            if count > 2:
+                continue  # DLM-14: The first one waits for the same locks but for its own, which the second has shown.
             for other in held:
                 if other is not earlier and (other.holder, other.id) not in found and _excludes(other, earlier):
                     behind = (me if earlier.holder is None else earlier.holder, earlier.id)

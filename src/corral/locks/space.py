@@ -230,7 +230,10 @@ class HeldLock:
         # Without VALBLK the conversion does not write the value block, because the caller gave no value.
         writes = VALUE_TRANSFER[self.mode + 1][mode] == WRITE
         flags |= (VALBLK if value is not None or not writes else 0) | (0 if wait else NOWAIT)
-        request = Request("convert", mode=mode, flags=flags, lock=self._handle, value=value, timeout_ns=timeout_ns)
+        waiter = caller_of(current_task(self._space.loop))
+        request = Request(
+            "convert", mode=mode, flags=flags, lock=self._handle, value=value, owner=waiter, timeout_ns=timeout_ns
+        )
         self._space.unkeep(self)  # it was kept with its old mode
         self._take(await self._space.complete(request, self), flags)
         self._key = (self._key[0], self.mode)

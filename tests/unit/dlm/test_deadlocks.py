@@ -3,7 +3,7 @@
 import pytest
 from tests.support.engines.dlm_members import Members, member
 
-from corral.api.dlm import BREAKDEADLK, EX, IV, NODLCKBLK, NODLCKWT, PR, Request, WaitInfo
+from corral.api.dlm import BREAKDEADLK, CR, EX, IV, NL, NODLCKBLK, NODLCKWT, NOORDER, PR, PW, Request, WaitInfo
 from corral.base.engine import TICK, Received
 from corral.base.time import MILLISECOND, SECOND
 from corral.dlm.deadlocks import NO_VICTIM, SEARCH_NS, UNDECIDED
@@ -100,6 +100,27 @@ def test_the_order_of_a_queue_counts():
     cluster.lock(A, "y")
     (found,) = cluster.after(SECOND)
     assert {wait.member.node for wait in found.waits} == {1, 2}
+
+
+@pytest.mark.parametrize(("waiter", "cycles"), [(0, 1), (7, 1), (8, 0)])
+def test_a_conversion_is_a_wait_of_the_owner_that_it_names(waiter: int, cycles: int):
+    cluster = Cluster(1)
+    cluster.lock(A, "x")
+    idle = cluster.lock(A, "x", NL)
+    cluster.submit(1, 1, idle, Request("convert", mode=EX, owner=waiter))
+    assert len(cluster.after(SECOND)) == cycles
+    cluster.gone(1, 1)
+    cluster.after(2 * SECOND)
+    assert cluster.engines[1].operations.long.count == 0
+
+
+def test_a_lock_that_another_owner_converts_is_held_until_that_ends():
+    cluster = Cluster(1, 2)
+    converted = cluster.lock(A, "x", PR)
+    cluster.lock(B, "x", CR)
+    cluster.submit(1, 1, converted, Request("convert", mode=EX, owner=8))
+    cluster.lock(B, "x", PW, NOORDER)
+    assert [len(found.waits) for found in cluster.after(SECOND)] == [2]
 
 
 def test_an_owner_can_wait_for_itself():

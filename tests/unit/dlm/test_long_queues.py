@@ -1,7 +1,5 @@
 """The cost of ten thousand requests for one lock: each step of the engine does a limited part of the work."""
 
-from time import process_time
-
 import pytest
 from tests.support.engines.dlm_members import Members
 
@@ -60,20 +58,6 @@ def test_a_client_dies_with_all_its_requests() -> None:
     members.gone(1, CROWD)
     assert tick(members) == MANY // ENDED_MAX - 1
     assert members.engines[1].space.lock_count == 1
-
-
-@pytest.mark.slow
-def test_the_cost_of_a_grant_does_not_grow_with_the_square_of_the_waiting_conversions() -> None:
-    members = Members(1)
-    everyone = range(1, MANY + 1)
-    members.step(1, Submit(CROWD, [(handle, handle, Request("lock", b"x", NL)) for handle in everyone]))
-    members.ask(1, HOLDER, 1, Request("lock", b"x", EX))
-    members.step(1, Submit(CROWD, [(handle, handle, Request("convert", mode=EX)) for handle in everyone]))
-    begun = process_time()
-    members.ask(1, HOLDER, 1, Request("unlock"))
-    members.recover()
-    assert process_time() - begun < 0.5  # seconds; every conversion compared with every other one takes several
-    assert [lock.granted for lock in members.engines[1].space.locks.in_order()].count(EX) == 1
 
 
 @pytest.mark.slow

@@ -3,11 +3,12 @@
 from random import Random
 from unittest import mock
 
-from corral.api.dlm import CONVDEADLK, CR, EX, NL, NOORDER, NOQUEUE, PR
+from corral.api.dlm import ALTCW, ALTPR, CONVDEADLK, CR, EX, NL, NOORDER, NOQUEUE, PR, QUECVT
 from corral.dlm import resource as rules
 from corral.dlm.resource import GRANTED, NEW, QUEUED, LockEntry, Resource
 
 MANY = 300
+ALL_MODES = 0x7F
 
 
 def request(resource, mode, effects, flags=0):
@@ -37,14 +38,16 @@ def test_readers_and_writers_cost_the_same_however_many_there_are():
 
 
 def history(seed, *, summaries):
-    """The outcomes of random operations. Without `summaries`, every operation examines every holder."""
+    """The outcomes of random operations. Without `summaries`, every operation examines every lock."""
     random, resource, locks, outcomes = Random(seed), Resource(b"x", None), [], []
     for _ in range(400):
         if not summaries:
             resource.modes, resource.all_called = -1, False
+            resource.converts_from = resource.converts_to = ALL_MODES
+        resource.recover_grant = resource.recover_grant or random.random() < 0.02
         effects = []
         mode = random.choice((NL, CR, PR, EX, random.randint(NL, EX)))
-        flags = random.choice((0, 0, NOQUEUE, NOORDER))
+        flags = random.choice((0, 0, 0, 0, NOQUEUE, NOORDER, ALTPR, ALTCW))
         lock = random.choice(locks) if locks else None
         action = random.random()
         if lock is None or (action < 0.3 and len(locks) < 8):
@@ -55,7 +58,7 @@ def history(seed, *, summaries):
         elif action < 0.6 or lock.status == NEW:
             outcome = resource.unlock(lock, 0, effects)
         elif lock.status == GRANTED:
-            lock.requested, lock.flags = mode, flags or random.choice((0, CONVDEADLK))
+            lock.requested, lock.flags = mode, flags or random.choice((0, CONVDEADLK, QUECVT))
             outcome = resource.convert(lock, effects)
         else:
             outcome = resource.cancel(lock, effects)
@@ -64,7 +67,7 @@ def history(seed, *, summaries):
     return outcomes
 
 
-def test_the_summaries_of_the_holders_change_no_outcome():
+def test_the_summaries_of_the_queues_change_no_outcome():
     for seed in range(25):
         expected = history(seed, summaries=False)
         with mock.patch.object(rules, "CROWD", 0):
