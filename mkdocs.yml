@@ -189,6 +189,7 @@ nav:
           - The repair: docs/internals/design/repair.md
           - The commands that change hosts: docs/internals/design/deploy.md
           - The mount point stays: docs/internals/design/restart.md
+          - How sync reaches a mount: docs/internals/design/fuse/sync.md
       - Formats:
           - Wire: docs/internals/format/wire.md
           - Cluster: docs/internals/format/cluster.md

@@ -49,7 +49,7 @@ def weekly_jobs(stage: Stage) -> None:
     refused_with_open_file(stage, "cluster", "stop", "--yes")
     stage.writers.stop()
     corral.operate("cluster", "stop", "--yes")
-    assert rig.run_on_nodes("pgrep -x corrald || grep fuse.corral /proc/mounts || true") == [""] * len(stage.nodes)
+    assert rig.run_on_nodes("pgrep -x corrald || grep 'fuse.*corral' /proc/mounts || true") == [""] * len(stage.nodes)
     corral.operate("cluster", "start")
     assert [len(each["hosts"]) for each in listed(stage).values()] == [len(stage.nodes)] * 2
     history = json.loads(rig.run(1, "corral fence status --json"))["history"]
@@ -145,7 +145,7 @@ def majority_lost(stage: Stage) -> None:
     assert {lun: stage.array.keys(lun) for lun in (1, 2)} == keys
     assert not any(each["errors"] for each in stage.writers.noticed(began, time.time()) if each["node"] == 1)
     for node in (2, 3):
-        assert rig.run(node, "grep fuse.corral /proc/mounts || true") == ""
+        assert rig.run(node, "grep 'fuse.*corral' /proc/mounts || true") == ""
 
     for node in (2, 3):
         rig.attempt(node, f"systemctl stop {mountpoint(1)} {mountpoint(2)}; {RETIRE}; systemctl daemon-reload")

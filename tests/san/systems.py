@@ -201,7 +201,8 @@ class Corral:
     def mount_pid(self, node: int) -> int:
         """Waits until a process serves the mount. It has the name of the connection, as a guardian that waits has."""
         script = f"""
-            connection=$(awk '$5 == "{mountpoint(1)}" {{ print substr($3, 3) }}' /proc/self/mountinfo)
+            device=$(awk '$5 == "{mountpoint(1)}" {{ print $3 }}' /proc/self/mountinfo)
+            connection=$((${{device%:*}} << 20 | ${{device#*:}}))
             pid=$(pgrep --newest --exact corral:$connection) && ! grep -q mount.guardian /proc/$pid/cmdline && echo $pid
         """
         return int(wait_for(f"the process of the mount on node {node}", lambda: self.rig.attempt(node, script).output))

@@ -73,6 +73,7 @@ class Capability(Enum):
     ABORT_DOUBTS = "0.6.0", "an unconfirmed abort is no fence", "`KeyQuestion.doubts` is not None"
     SIGNATURE = "0.6.0", "Proxmox VE sees that a LUN is in use", "a byte in the value of the lock `disk proof`"
     SILENT_FIRST = "0.6.0", "a network fault that has passed does not hide the next one", "the flag SILENT_FIRST"
+    DIRTY_BLOCK = "0.6.0", "`sync` and `syncfs` commit", "`Attached.knows_fuseblk`, and `Ready.takes_block`"
 
     def __init__(self, since: str, brings: str, sign: str) -> None:
         self.since = since

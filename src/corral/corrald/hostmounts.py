@@ -17,7 +17,7 @@ from corral.base.limits import FILE_MAX
 from corral.base.text import encodable
 from corral.config.datastores import DatastoreConfig
 from corral.corrald import fstab
-from corral.fuse.mounttable import SUBTYPE, absolute, mounts
+from corral.fuse.mounttable import absolute, mounts
 from corral.fuse.restart.waiting import waiting_of, waits_at
 from corral.fuse.servername import servers_among
 from corral.node.supervision.hostmounts import Expected, KernelMount, MountTables, Place
@@ -94,7 +94,7 @@ class RealHostMounts:
             Place(namespace, encodable(entry.path)): entry  # of several at one place, the last is on top
             for namespace, table in tables.items()
             for entry in table
-            if entry.type == SUBTYPE
+            if entry.is_corral
         }
         servers = own_servers
         if any(entry.device not in servers for entry in entries.values()):

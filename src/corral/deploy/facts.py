@@ -7,6 +7,7 @@ import msgspec
 from corral.base.ids import NodeId
 from corral.deploy.adapters.platforms import Platform
 from corral.deploy.disks.samples import Sample, Text
+from corral.fuse.mounttable import TYPES
 
 
 class Identity(msgspec.Struct, frozen=True, kw_only=True):
@@ -37,6 +38,7 @@ class Facts(Identity, frozen=True):
     leads_to: Text = ""  # This is the real path of a mountpoint that lies behind a symbolic link.
     read_only: bool = False  # /etc cannot be written.
     fstab_links: list[Text] = []  # the names in /dev/disk/by-id of `fstab`, if that is a name in /dev/mapper
+    loop: bool = True  # The host can make loop devices.
 
 
 def mount_problems(facts: Facts, device: str, mountpoint: str) -> Iterator[str]:
@@ -44,11 +46,13 @@ def mount_problems(facts: Facts, device: str, mountpoint: str) -> Iterator[str]:
     listed = {facts.fstab, *facts.fstab_links}
     if not facts.fuse:
         yield "there is no /dev/fuse; load the module: modprobe fuse"
+    if not facts.loop and not facts.mounted:
+        yield "there is no /dev/loop-control, which a mount needs for `sync`; load the module: modprobe loop"
     if facts.read_only and not facts.mounted:
         yield "its root filesystem is read-only, so /etc/fstab cannot be written; `dmesg` there shows why"
     if facts.leads_to:
         yield f"{mountpoint} lies behind a symbolic link; name the directory by its real path, {facts.leads_to}"
-    elif facts.mounted not in ("", "fuse.corral"):
+    elif facts.mounted not in ("", *TYPES):
         yield f"a filesystem of type {facts.mounted} is mounted on {mountpoint}; name another directory"
     elif facts.hides:
         yield f"{mountpoint} contains {facts.hides!r}, which a mount would hide; name an empty or new directory"

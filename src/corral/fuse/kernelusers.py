@@ -23,7 +23,7 @@ BLOCK_DEVICES: Final = Path("/sys/block")
 NFS_CLIENTS: Final = Path("/proc/fs/nfsd/clients")
 NFSD: Final = "nfsd"
 GANESHA: Final = b"ganesha.nfsd"
-_NFS_STATE: Final = re.compile(rb'superblock: "00:([0-9a-f]+):(\d+)"')
+_NFS_STATE: Final = re.compile(rb'superblock: "([0-9a-f]+):([0-9a-f]+):(\d+)"')
 
 
 class LoopDevice(NamedTuple):
@@ -88,7 +88,9 @@ def nfs_files(connection: int) -> Iterator[int]:
         for client in NFS_CLIENTS.iterdir():
             with suppress(OSError):  # The client has gone.
                 states = _NFS_STATE.findall((client / "states").read_bytes())
-                yield from (int(number) for device, number in states if int(device, 16) == connection)
+                for major, minor, number in states:
+                    if device_number(int(major, 16), int(minor, 16)) == connection:
+                        yield int(number)
 
 
 def kernel_users(connection: int, paths: dict[int, bytes]) -> dict[int, list[str]]:

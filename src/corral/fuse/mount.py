@@ -107,7 +107,11 @@ class Mount:
 
     async def _end_used(self, reason: str) -> None:
         """Ends a mount that programs still use. Changes made through memory mappings are written first."""
-        if not await self.session.write_back(WRITE_BACK_S):
+        mappable = dict.fromkeys(self.session.operations.mappable.values())
+        try:
+            async with asyncio.timeout(WRITE_BACK_S):
+                await self.session.write_back(mappable)
+        except TimeoutError:
             log.warning("%s: changes made through memory mappings could not be written in time", self.path)
         await self.abort(reason)
 
@@ -139,7 +143,7 @@ async def mount(
             await loop.run_in_executor(None, functools.partial(unmount, path, lazy=True))
         await filesystem.destroy()
         raise
-    entry = mounted_at(path) or MountEntry(-1, path, SUBTYPE, options.source)
+    entry = mounted_at(path) or MountEntry(0, path, SUBTYPE, options.source)
     mounted = served(filesystem, notifier, fd, entry, options.limits, may_reply=may_reply, polling=polling)
     session = mounted.session
     session.intake.start()

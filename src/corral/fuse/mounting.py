@@ -11,6 +11,7 @@ import contextlib
 import ctypes
 import errno
 import logging
+import mmap
 import os
 import shutil
 import socket
@@ -29,7 +30,17 @@ from corral.base.errors import ClusterError
 from corral.base.text import shell_word
 from corral.fuse import obstacles, statx
 from corral.fuse.control import open_control, write_control
-from corral.fuse.mounttable import SUBTYPE, MountEntry, absolute, is_mounted, mounted_at, mounts
+from corral.fuse.mounttable import (
+    BLOCK_SUBTYPE,
+    SUBTYPE,
+    MountEntry,
+    absolute,
+    device_parts,
+    is_mounted,
+    mounted_at,
+    mounts,
+    own_entry,
+)
 from corral.fuse.negotiation import FuseLimits
 from corral.fuse.obstacles import DEVICE, FUSERMOUNT
 from corral.fuse.users import named, users_of
@@ -49,6 +60,7 @@ _MS_NOEXEC: Final = 8
 _MS_REMOUNT: Final = 32
 _MS_BIND: Final = 1 << 12
 _MS_PRIVATE: Final = 1 << 18
+_CLONE_FS: Final = 0x200
 _CLONE_NEWNS: Final = 0x20000
 _MNT_FORCE: Final = 1
 _MNT_DETACH: Final = 2
@@ -93,6 +105,7 @@ class Options(msgspec.Struct, frozen=True):
     # If this is not 0, the mount is made only while the dead mount with this connection is at the mountpoint.
     replaces: int = 0
     context: str = ""  # This is the quoted label of all files. As mount(8) does, a host without SELinux ignores it.
+    block: int = 0  # If this is not 0, root mounts on the block device with this number (syncing/block.py).
 
 
 DEFAULTS: Final = Options()
@@ -146,7 +159,7 @@ def _is_dead_corral(path: str) -> bool:
     if not is_dead(path):
         return False
     mounted = mounted_at(path)
-    if mounted is None or mounted.type != SUBTYPE:
+    if mounted is None or not mounted.is_corral:
         kind = mounted.type if mounted else "mount"
         raise MountError(f"{path} is a dead {kind} of another program; remove it with: umount -l {path}")
     return True
@@ -184,7 +197,7 @@ def open_and_mount(path: str, options: Options) -> int:
     if not os.path.exists(DEVICE):
         raise MountError(obstacles.device_refusal(errno.ENOENT))
     dead = _is_dead_corral(path)
-    if options.replaces and not (dead and is_mounted(MountEntry(options.replaces, path, SUBTYPE, ""))):
+    if options.replaces and not (dead and is_mounted(own_entry(options.replaces, path, ""))):
         raise MountError(f"the dead mount on {path} has been unmounted or replaced, so it does not come back")
     if os.geteuid() == 0:
         return _replace_dead(path, options) if dead else _mount_as_root(path, options)
@@ -238,9 +251,10 @@ def _require_unmounting(path: str) -> None:
             raise MountError(f"{FUSERMOUNT} cannot unmount without /etc/mtab; {obstacles.MAKE_MTAB}")
 
 
-def mount_hidden_file() -> tuple[int, int]:
+def mount_hidden_file(device: str = "") -> tuple[int, int]:
     """Mounts a filesystem whose root is a regular file, and which is in no table of mounts. Returns the non-blocking
-    descriptor of its connection, and one of the kind O_PATH for the file. Raises MountError or OSError."""
+    descriptor of its connection, and one of the kind O_PATH for the file. Root can name a `device` for a fuseblk.
+    Raises MountError or OSError."""
     if os.geteuid() != 0:
         with tempfile.NamedTemporaryFile(prefix="corral-probe-") as place:
             fd = _mount_by_fusermount(place.name, ["fsname=probe"])
@@ -251,16 +265,25 @@ def mount_hidden_file() -> tuple[int, int]:
     with contextlib.ExitStack() as on_error:
         fd = os.open(DEVICE, os.O_RDWR | os.O_CLOEXEC | os.O_NONBLOCK)
         on_error.callback(os.close, fd)
-        context = _system_call(_FSOPEN, b"fuse", _FS_CLOEXEC)
-        try:
-            for key, value in {"fd": fd, "rootmode": 100000, "user_id": os.getuid(), "group_id": os.getgid()}.items():
-                _system_call(_FSCONFIG, context, _SET_STRING, key.encode(), b"%d" % value, 0)
-            _system_call(_FSCONFIG, context, _CREATE, None, None, 0)
-            file = _system_call(_FSMOUNT, context, _FS_CLOEXEC, 0)
-        finally:
-            os.close(context)
+        settings = {"fd": fd, "rootmode": 100000, "user_id": os.getuid(), "group_id": os.getgid()}
+        if device:
+            file = _mount_hidden(b"fuseblk", source=device, blksize=mmap.PAGESIZE, **settings)
+        else:
+            file = _mount_hidden(b"fuse", **settings)
         on_error.pop_all()
     return fd, file
+
+
+def _mount_hidden(kind: bytes, **settings: int | str) -> int:
+    """Returns the root of a new mount that is in no table, and that ends with its last descriptor. Raises OSError."""
+    context = _system_call(_FSOPEN, kind, _FS_CLOEXEC)
+    try:
+        for key, value in settings.items():
+            _system_call(_FSCONFIG, context, _SET_STRING, key.encode(), str(value).encode(), 0)
+        _system_call(_FSCONFIG, context, _CREATE, None, None, 0)
+        return _system_call(_FSMOUNT, context, _FS_CLOEXEC, 0)
+    finally:
+        os.close(context)
 
 
 def _system_call(number: int, *arguments: int | bytes | None) -> int:
@@ -281,12 +304,41 @@ def _mount_as_root(path: str, options: Options) -> int:
         data += ",allow_other"
     if options.context and os.path.exists(SELINUX):
         data += f",context={options.context}"
-    source = options.source.encode()
-    if _libc.mount(source, os.fsencode(path), SUBTYPE.encode(), ctypes.c_ulong(_flags(options)), data.encode()) == 0:
-        return fd
-    number = ctypes.get_errno()
-    os.close(fd)
-    raise MountError(obstacles.kernel_refusal(path, number))
+    try:
+        if options.block:
+            with ThreadPoolExecutor(1) as thread:
+                thread.submit(_mount_on_block, path, options, f"{data},blksize={mmap.PAGESIZE}").result()
+        else:
+            _mount(options.source, path, SUBTYPE, options, data)
+    except OSError as error:
+        os.close(fd)
+        raise MountError(obstacles.kernel_refusal(path, error.errno or errno.EIO)) from None
+    return fd
+
+
+def _mount(source: str, path: str, kind: str, options: Options, data: str) -> None:
+    flags = ctypes.c_ulong(_flags(options))
+    if _libc.mount(os.fsencode(source), os.fsencode(path), kind.encode(), flags, data.encode()) != 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+
+
+def _mount_on_block(path: str, options: Options, data: str) -> None:
+    """Mounts on `options.block`. It changes the root directory of the calling thread for good.
+
+    The kernel finds the device by the path of the source, and shows that path in its table. df, `mount -a` and systemd
+    must find the LUN there. So the thread gets a private root in which the path of the LUN names the block."""
+    source, (parent, name) = os.path.abspath(options.source), os.path.split(path)
+    with contextlib.ExitStack() as descriptors:
+        descriptors.callback(os.close, place := os.open(parent, os.O_PATH | os.O_CLOEXEC))
+        descriptors.callback(os.close, root := _mount_hidden(b"tmpfs"))
+        if _libc.unshare(_CLONE_FS) != 0:
+            raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+        os.fchdir(root)
+        os.chroot(".")
+        os.makedirs(os.path.dirname(source), exist_ok=True)
+        os.mknod(source, stat.S_IFBLK | 0o600, os.makedev(*device_parts(options.block)))
+        os.fchdir(place)
+        _mount(source, name, BLOCK_SUBTYPE, options, data)
 
 
 def _flags(options: Options) -> int:
@@ -298,7 +350,7 @@ def _flags(options: Options) -> int:
 def remount(path: str, options: Options) -> None:
     """Change the options of a corral mount. A read-only mount stays so, because its server cannot write."""
     mounted = mounted_at(path)
-    if mounted is None or mounted.type != SUBTYPE:
+    if mounted is None or not mounted.is_corral:
         raise MountError(f"no filesystem of corral is mounted on {path}")
     if mounted.read_only and not options.read_only:
         raise MountError(f"{path} is mounted read-only; to write, unmount it and mount it again")

@@ -10,18 +10,41 @@ from typing import Final, NamedTuple
 from corral.real.proc import procfs
 
 SUBTYPE: Final = "fuse.corral"
+BLOCK_SUBTYPE: Final = "fuseblk.corral"  # Such a mount lies on its dirty block (syncing/block.py).
+TYPES: Final = (SUBTYPE, BLOCK_SUBTYPE)
+LISTING: Final = f"findmnt -t {BLOCK_SUBTYPE},{SUBTYPE}"
 _MINOR_BITS: Final = 20
 
 
 class MountEntry(NamedTuple):
     """A line of /proc/self/mountinfo."""
 
-    device: int  # the kernel's number of the device: for FUSE its connection, and the minor part of st_dev
+    device: int  # the kernel's number of the device, which for FUSE is also that of its connection
     path: str
     type: str
-    source: str
+    source: str  # For both types of corral, this is the LUN.
     read_only: bool = False  # for all mounts of this filesystem on the node
     root: str = "/"  # the directory of the filesystem that a bind mount shows
+
+    @property
+    def is_corral(self) -> bool:
+        return self.type in TYPES
+
+    @property
+    def has_device(self) -> bool:
+        """Returns whether the filesystem lies on a block device."""
+        return device_parts(self.device)[0] != 0
+
+
+def own_entry(connection: int, path: str, source: str) -> MountEntry:
+    """Returns the entry of a mount of corral without the table, in which it may be missing."""
+    entry = MountEntry(connection, path, SUBTYPE, source)
+    return entry._replace(type=BLOCK_SUBTYPE) if entry.has_device else entry
+
+
+def is_of_corral(st_dev: int) -> bool:
+    """Returns whether a file with this device lies on a mount of corral."""
+    return any(each.is_corral and each.device == number_of(st_dev) for each in mounts())
 
 
 def mounts(table: str = "/proc/self/mountinfo") -> list[MountEntry]:
@@ -130,6 +153,11 @@ def namespaces_with(device: int) -> list[int]:
 
 def device_number(major: int, minor: int) -> int:
     return major << _MINOR_BITS | minor
+
+
+def number_of(st_dev: int) -> int:
+    """Converts the number of a device from the form of stat(2) to that of the kernel."""
+    return device_number(os.major(st_dev), os.minor(st_dev))
 
 
 def device_parts(number: int) -> tuple[int, int]:

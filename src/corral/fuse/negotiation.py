@@ -73,6 +73,11 @@ def negotiate(
     return Negotiated(minor, payload, bool(offered & wanted & p.HAS_SYNCFS))
 
 
+def minimal_init(max_write: int = 4096) -> bytes:
+    """Returns the reply to INIT for a hidden file, which needs no feature."""
+    return replies.init_out(p.MINOR_OLDEST, flags=0, max_readahead=0, max_background=1, max_write=max_write)
+
+
 def offered_flags(low: int, rest: bytes) -> int:
     """Returns all flags of the kernel's INIT. `rest` follows their low word, and may begin with the high word."""
     return low | int.from_bytes(rest[:4], sys.byteorder) << 32 if low & p.INIT_EXT else low

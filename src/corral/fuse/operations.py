@@ -92,6 +92,7 @@ class FuseOperations:
         self.opened: dict[int, int] = {}  # handle -> its file or directory
         self.mappable: dict[int, int] = {}  # handle through which a program may change mapped pages -> its file
         self._direct: dict[int, int] = {}  # handle whose writes bypass the page cache -> its O_SYNC and O_DSYNC
+        self.write_mapped: Callable[[], Awaitable[None]] | None = None  # This is for syncs of the whole mount.
         self.forgets_excessive = 0
         self._cloning: Final = filesystem if isinstance(filesystem, Cloning) else None
         self._whole: Final = filesystem if isinstance(filesystem, WholeCloning) else None
@@ -286,6 +287,8 @@ class FuseOperations:
         """Serves sync(2) and syncfs(2). It has no time limit, because sync(2) discards errors."""
         if self._syncing is None:
             raise OSError(errno.ENOSYS, "this filesystem has no syncfs")
+        if self.write_mapped is not None:
+            await self.write_mapped()
         await self._syncing.syncfs()
         return self._synced(node, head)
 
@@ -520,6 +523,8 @@ class FuseOperations:
         return self.filesystem.releasedir(node, handle)
 
     async def fsyncdir(self, node: int, head: p.Head, body: Body) -> Payload:
+        if node == ROOT and self.write_mapped is not None:
+            await self.write_mapped()
         await self.filesystem.fsyncdir(node, body[0], data_only=bool(body[1] & p.FSYNC_DATA_ONLY))
         return self._synced(node, head)
 

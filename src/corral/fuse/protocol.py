@@ -114,7 +114,7 @@ SETXATTR_EXT: Final = 1 << 29
 INIT_EXT: Final = 1 << 30
 # INIT, high word
 DIRECT_IO_ALLOW_MMAP: Final = 1 << 36  # Linux 6.6
-HAS_SYNCFS: Final = 1 << 43  # Linux 7.4
+HAS_SYNCFS: Final = 1 << 44  # Linux 7.4
 
 GETATTR_FH: Final = 1 << 0
 LK_FLOCK: Final = 1 << 0
@@ -151,6 +151,7 @@ SINCE_PARALLEL_DIRECT_WRITES: Final = 38
 SINCE_DATED_SETATTR: Final = 44  # Linux 6.16
 SINCE_WAITING_FOR_WRITES: Final = 44
 SINCE_PRUNE: Final = 45  # Linux 6.18
+SINCE_SYNCFS_OF_FUSEBLK: Final = 45
 
 IOCTL_ADD_JOURNALS: Final = ord("j") << 8 | 1  # _IO('j', 1); the argument is their number
 

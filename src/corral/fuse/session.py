@@ -32,7 +32,7 @@ import asyncio
 import contextlib
 import errno
 import time
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Coroutine, Iterable, Iterator
 from itertools import islice
 from typing import Any, Final
 
@@ -59,7 +59,7 @@ from corral.fuse.operations import FuseOperations, Payload
 from corral.fuse.readreplies import ReadReplies, is_direct_read
 from corral.fuse.requests import Waiting
 from corral.fuse.restart.barred import Barred
-from corral.fuse.restart.ledger import MINOR, SYNCFS, Ledger
+from corral.fuse.restart.ledger import MINOR, SENDS_SYNCFS, Ledger
 from corral.fuse.rootstat import RootStats
 from corral.fuse.statistics import Counts, FuseStatistics
 from corral.real.polling import Polling
@@ -74,6 +74,7 @@ ABORT_GRACE_S: Final = 0.2  # the time for cancelled requests after a withdrawal
 CACHE_DROP_S: Final = 1.0  # the time for dropping the kernel's caches; then the connection is aborted
 
 _UNANSWERED: Final = frozenset({p.FORGET, p.BATCH_FORGET, p.INTERRUPT})
+_NEVER_OWN: Final = _UNANSWERED | {p.WRITE}  # Linux 7.3 names the thread that writes the pages of a program back.
 _TRANSFERS: Final = frozenset({p.READ, p.WRITE})
 # These requests are never refused for lack of room: the kernel does not repeat them, and the resources they release
 # would leak.
@@ -206,6 +207,9 @@ class Session:
     def count_uses(self, file: int, count: int) -> Transfers:
         return self.counts.hitters.add(time.monotonic_ns(), file, count)
 
+    def has_lease(self) -> bool:
+        return self._held is None or self._held.may_reply()
+
     def may_reply(self) -> bool:
         held = self._held
         return self.is_serving and (held is None or (not held.replies and held.may_reply()))
@@ -216,14 +220,13 @@ class Session:
         self._defer(unique, 0, [data])
         return True
 
-    async def write_back(self, timeout_s: float) -> bool:
-        """Writes changes made through memory mappings to the filesystem. Returns False if the time was too short. Does
+    async def write_back(self, files: Iterable[int]) -> None:
+        """Drops the pages of these files, and returns when the filesystem has those that mappings have changed. Does
         nothing after a withdrawal."""
         if not self.is_serving:
-            return True
-        end = self._loop.time() + timeout_s
-        written = await self.notifier.drop_pages(dict.fromkeys(self.operations.mappable.values()), timeout_s)
-        while written and not self.notifier.waits_for_writes:
+            return
+        await self.notifier.drop_pages(files, None)
+        while not self.notifier.waits_for_writes:
             # The kernel may have begun to write pages back before it was asked to drop them. It does this by writes
             # without a thread, and sends more of them when it has received replies.
             await self.intake.all_received()
@@ -231,9 +234,7 @@ class Session:
             writes = [each.task for each in waiting if each.task is not None]
             if not writes:
                 break
-            _, late = await asyncio.wait(writes, timeout=end - self._loop.time())
-            written = not late
-        return written
+            await asyncio.wait(writes)
 
     def withdraw(self, reason: str) -> None:
         """Withdraws the mount. From now on every reply is EIO, also to held and waiting requests. The kernel's caches
@@ -311,7 +312,7 @@ class Session:
         if body is None:
             self._undecodable(opcode, unique, node)
             return
-        if self._barrier_threads and head[6] in self._barrier_threads and opcode not in _UNANSWERED:
+        if self._barrier_threads and head[6] in self._barrier_threads and opcode not in _NEVER_OWN:
             self._serve_own(unique, opcode, node, head[6])
             return
         if opcode == p.RELEASE and body[0] == OWN_HANDLE:
@@ -471,8 +472,8 @@ class Session:
             self._interrupt(body[0])
         elif opcode == p.INIT:
             self._init(unique, body)
-        elif opcode == p.DESTROY:
-            self._answer(unique, opcode, node, 0, b"")
+        elif opcode == p.DESTROY:  # An unmount waits for this reply, which needs no lease.
+            self.send(unique, opcode, node, 0, b"")
         elif self._minor:  # The filesystem lacks this feature.
             self.counts.unsupported += 1
             self._answer(unique, opcode, node, errno.ENOSYS, b"")
@@ -502,7 +503,7 @@ class Session:
             self._end(error)
             return
         self._minor = self.ledger.words[MINOR] = agreed.minor
-        self.ledger.words[SYNCFS] = int(agreed.has_syncfs)
+        self.ledger.words[SENDS_SYNCFS] = int(agreed.has_syncfs)
         self._answer(unique, p.INIT, 0, 0, agreed.payload)
         if self._minor:
             self.begin(self._minor)

@@ -22,7 +22,6 @@ from corral.api.gfs import INO_MASK
 from corral.fuse import statx
 from corral.fuse.kernelusers import block_devices, loop_devices, nfs_files
 from corral.fuse.mounttable import (
-    SUBTYPE,
     Attachment,
     MountEntry,
     attachments,
@@ -34,6 +33,7 @@ from corral.fuse.mounttable import (
     path_inside,
 )
 from corral.fuse.servername import is_of_mount
+from corral.fuse.syncing.program import HOLDER_NAME
 from corral.real.proc import procfs
 
 NAMED_MAX: Final = 5  # users that an error message names
@@ -97,6 +97,9 @@ def _descriptors(pid: int, devices: Collection[int]) -> Iterator[Use]:
             if (file := statx.cached(name.encode(), directory)) is None:
                 continue
             is_device = stat.S_ISBLK(file[statx.MODE]) and device_number(*file[statx.NAMED_DEVICE]) in devices
+            is_device = (
+                is_device and procfs.name_of(pid) != HOLDER_NAME.encode()
+            )  # A fuseblk has the number of its block.
             if is_device or device_number(*file[statx.DEVICE]) in devices:
                 with suppress(FileNotFoundError):  # The descriptor has been closed.
                     yield Use(pid, file[statx.INODE], _way(directory, name))
@@ -170,7 +173,7 @@ def _remaining(own: Attachment, tables: dict[int, list[Attachment]]) -> Iterator
     here = [each.entry for each in tables[0]]
     for pid, table in tables.items():
         for mount in table:
-            is_below = mount.parent == own.id and mount.entry.type != SUBTYPE  # A command unmounts those itself.
+            is_below = mount.parent == own.id and not mount.entry.is_corral  # A command unmounts those itself.
             is_same = mount.entry.device == own.entry.device and not ends_too(mount)
             if is_below or is_same or (not pid and own.entry.device in _layers(mount, here)):
                 yield pid, mount.entry

@@ -63,6 +63,15 @@ class Durability:
     def locking(self, node: int) -> set[int]:
         return self._records.locking_handles(self._volume.kernel.number_of(node))
 
+    def mapped(self) -> list[int]:
+        """Returns the files of which the kernel may have pages that a mapping has changed. It has none of a file whose
+        glock is given up, or whose pages a grant has dropped since their last use."""
+        inodes = (each.inode for each in self._handles.by_number.values() if each.mappable or each.may_become_mappable)
+        numbers = {
+            each.number for each in inodes if each.loaded and (each.mappable or each.pages_used > each.pages_dropped)
+        }
+        return [self._volume.kernel.ino_of(number) for number in sorted(numbers)]
+
     def path(self, node: int) -> tuple[list[tuple[int, int]], bool]:
         inodes = self._volume.inodes.ancestry(node)
         has_other_names = bool(inodes) and inodes[0].is_regular and inodes[0].nlink > 1

@@ -215,13 +215,21 @@ class GfsFilesystem:
         self.getlk = self.file_locks.getlk
         self.setlk = self.file_locks.setlk
         self.withdraw = volume.withdraw
-        if volume.options.sync:  # The other changes commit by `dirsync`, under their glocks.
-            volume.grants.admits_writes = False
-            self.write = synced(volume, self.direct.write)
-            self.fallocate = synced(volume, self.files.fallocate)
-            self.clone = synced(volume, self.clones.clone)
-            self.clone_whole = synced(volume, self.clones.clone_whole)
-            self.set_flags = synced(volume, self.file_flags.put)
+        if volume.options.sync:
+            self.commit_each_change()
+
+    def commit_each_change(self) -> None:
+        """Makes each change that begins from now on durable before its reply."""
+        volume = self.volume
+        volume.options.dirsync = True  # Changes of names and attributes commit under their glocks.
+        volume.grants.admits_writes = False
+        for grant in volume.grants.by_file.values():
+            grant.stop_writes()
+        self.write = synced(volume, self.direct.write)
+        self.fallocate = synced(volume, self.files.fallocate)
+        self.clone = synced(volume, self.clones.clone)
+        self.clone_whole = synced(volume, self.clones.clone_whole)
+        self.set_flags = synced(volume, self.file_flags.put)
 
     @property
     def withdrawn(self) -> str | None:

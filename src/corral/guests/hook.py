@@ -19,6 +19,7 @@ from html import unescape
 DIRECTORY = ".guests"
 STATE = "/var/lib/corral-guests"
 MOUNT_TABLE = "/proc/self/mountinfo"
+CORRAL_MOUNT = r" - fuse(blk)?\.corral "
 PROTECTED = "protected"  # This file in STATE lists the guests that had a record when the service last read them.
 TEST_NAME = "corral-hook-test"  # The service starts a guest of this name to learn whether libvirt runs the hook.
 TEST_REFUSAL = "the hook of corral works"
@@ -35,7 +36,7 @@ def mount_table() -> dict[str, tuple[str, str]]:
         return os.fsdecode(re.sub(rb"\\([0-7]{3})", lambda match: bytes([int(match[1], 8)]), field))
 
     with open(MOUNT_TABLE, "rb") as table:
-        rows = [line.split() for line in table if b" - fuse.corral " in line]
+        rows = [line.split() for line in table if re.search(CORRAL_MOUNT.encode(), line)]
     return {text(row[4]): (row[2].decode(), text(row[3])) for row in rows}
 
 

@@ -81,8 +81,9 @@ def lock_manager_in(options: str) -> str:
 class SyncKind(StrEnum):
     """The weakest call that makes all changes of a mount durable."""
 
-    ALWAYS = "always"  # None is needed, because the mount has the option `sync`.
-    SYNCFS = "syncfs"  # The kernel passes sync(2) and syncfs(2) on.
+    ALWAYS = "always"  # None is needed, because the mount commits each change.
+    SYNCFS = "syncfs"  # Both sync(2) and syncfs(2) do it.
+    SYNC = "sync"  # sync(2) does it, but syncfs(2) does not.
     FSYNC = "fsync"  # Only an fsync of the mount point does it.
 
 
@@ -205,6 +206,7 @@ class MountCondition(msgspec.Struct, frozen=True, kw_only=True):
     stalled_seconds: float = 0  # For so long, threads that answer its requests have made no progress.
     deletions: PendingDeletions | None = None  # This is None if it is not known.
     takes_turns: bool = False  # In the last hour its writes to clones have waited for other hosts, as parking is off.
+    sync_lack: str = ""  # This says what is wrong with sync(2) or syncfs(2) there, unless the operator has chosen that.
 
     @property
     def shown_state(self) -> str:
@@ -256,6 +258,7 @@ class MountReport(msgspec.Struct, frozen=True):
     stalled_seconds: float = 0
     deletions: PendingDeletions | None = None
     takes_turns: bool = False
+    sync_lack: str = ""
 
 
 def waiting_condition(guardian: int, waiting: WaitingMount) -> MountCondition:

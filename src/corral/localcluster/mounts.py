@@ -14,8 +14,9 @@ from corral.base.text import shell_word
 from corral.base.world import ProcessId
 from corral.config.datastores import DatastoreConfig
 from corral.fuse.mounting import MountError, abort_and_detach, abort_connection, is_dead, unmount
-from corral.fuse.mounttable import SUBTYPE, MountEntry, mounted_at
+from corral.fuse.mounttable import MountEntry, mounted_at
 from corral.fuse.restart.waiting import waiting_of
+from corral.fuse.syncing import block
 from corral.fuse.users import named, users_of
 from corral.ipc.restart import WaitKind
 from corral.localcluster.layout import Layout
@@ -137,7 +138,12 @@ class Mounts:
         """Mounts the filesystem on a node, or waits if a guardian is bringing the node's mount back. Raises
         ClusterError with the last message of the mount's process."""
         files, chosen = self._layout.node(node), self._lock_manager()
-        options = ",".join(filter(None, ("" if chosen == DEFAULT else f"lockproto={chosen}", self.options)))
+        words = (
+            "" if chosen == DEFAULT else f"lockproto={chosen}",
+            "" if block.may_start() else "nosyncfs",
+            self.options,
+        )
+        options = ",".join(filter(None, words))
         with processes.alone(files.mount_log), self._without_corrald(node):
             await_waiting(str(files.socket), self._layout.disk, files.mount, options, self._progress)
             refuse_waiting(files.mount)
@@ -193,7 +199,7 @@ class Mounts:
     def why_left(self, node: NodeId) -> str:
         """Detaches a mount of the node that is still in the table of mounts. Returns a sentence if it stays there."""
         path = str(self.place(node))
-        if (mounted := mounted_at(path)) is None or mounted.type != SUBTYPE:
+        if (mounted := mounted_at(path)) is None or not mounted.is_corral:
             return ""
         try:
             unmount(path, lazy=True)

@@ -57,7 +57,7 @@ def _mounts_left(layout: Layout, node: NodeId) -> tuple[MountCondition, ...] | N
     root = files.root.resolve()
     found = {mount.mountpoint: mount for _, mount in waiting_for(str(files.socket))}
     for each in mounttable.mounts():
-        if each.type == mounttable.SUBTYPE and Path(each.path).parent == root and each.path not in found:
+        if each.is_corral and Path(each.path).parent == root and each.path not in found:
             if not is_dead(each.path):
                 return None
             found[each.path] = MountCondition(state=MountState.DEAD, mountpoint=each.path, device=each.source)

@@ -135,7 +135,7 @@ KINDS: Final = {
 _START: Final = """
 set -e
 hostname {name}
-umount --all --lazy --types fuse.corral || true
+umount --all --lazy --types fuse.corral,fuseblk.corral || true
 mount --bind {directory} {etc}
 for path in {private}; do mount -t tmpfs -o mode=755 tmpfs $path; done
 {before}

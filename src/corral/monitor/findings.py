@@ -582,6 +582,17 @@ class DirectThreadsOff(HealthFinding, frozen=True):
         return site.with_restart(node, site.step(node, "raise that limit, and restart the node", ""))
 
 
+class SyncImpaired(HealthFinding, frozen=True):
+    mount: MountCondition
+
+    def cause(self, site: Site, node: NodeId) -> str:
+        return f"{self.mount.mountpoint} on {site.node(node)} needs a new mount: {self.mount.sync_lack}"
+
+    def next_step(self, site: Site, node: NodeId) -> NextStep:
+        text = "move or end the programs that use it, unmount it, and mount it again; this lists these programs"
+        return site.step(node, text, f"fuser -vm {shell_word(self.mount.mountpoint)}")
+
+
 class KernelLack(HealthFinding, frozen=True):
     mount: MountCondition
 

@@ -491,6 +491,8 @@ def _mount(node: NodeId, mount: MountCondition, datastore: str = "", *, node_wai
         yield CheckCode.PROGRAMS_BARRED, node, findings.BarredNfsServer(mount)
     if mount.dead_loops:
         yield CheckCode.LOOP_DEVICE_DEAD, node, findings.DeadLoopDevices(mount)
+    if mount.sync_lack:
+        yield CheckCode.SYNC_IMPAIRED, node, findings.SyncImpaired(mount)
     if mount.kernel_lack:
         yield CheckCode.KERNEL_LACKS_LOCK, node, findings.KernelLack(mount)
     if mount.lost_pages is not None:

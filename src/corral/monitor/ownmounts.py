@@ -6,7 +6,7 @@ from typing import Any
 
 from corral.base.ids import NodeId
 from corral.fuse.mounting import is_dead
-from corral.fuse.mounttable import SUBTYPE, mounts
+from corral.fuse.mounttable import mounts
 from corral.fuse.restart.waiting import waiting_mounts, waiting_of, waits_at
 from corral.ipc.answers import plain
 from corral.ipc.condition import MountCondition, waiting_condition
@@ -18,7 +18,7 @@ def mounts_of(socket: str, pids: Collection[int]) -> list[dict[str, Any]]:
     """The mounts that these participants of a corrald serve, and those without a process. The latter may have belonged
     to any corrald of this machine, except that each node of a local cluster has a place for its own."""
     found = []
-    mounted = [each for each in mounts() if each.type == SUBTYPE]
+    mounted = [each for each in mounts() if each.is_corral]
     serving = servers.servers() if mounted else {}
     for each in mounted:
         server = serving.get(each.device)

@@ -14,7 +14,7 @@ from typing import Final
 
 from corral.asking import answer_to
 from corral.base.errors import ClusterError
-from corral.fuse.mounttable import SUBTYPE, MountEntry, flags_at, mounted_at, mounts, unescape
+from corral.fuse.mounttable import MountEntry, flags_at, mounted_at, mounts, unescape
 from corral.gfs.disk.device import Device
 from corral.gfs.disk.superblock import MountRefused, read
 from corral.ipc.answers import SETTINGS
@@ -53,7 +53,7 @@ def narrowed(options: MountOptions, flags: list[str]) -> MountOptions:
 def _dead_mount(mountpoint: str) -> MountEntry:
     dead = mounted_at(mountpoint)
     control.refuse_waiting(Path(mountpoint))
-    if dead is None or dead.type != SUBTYPE or servers.server_of(dead) is not None:
+    if dead is None or not dead.is_corral or servers.server_of(dead) is not None:
         raise ClusterError(f"{mountpoint} has been unmounted, or another filesystem is mounted there")
     if inner := next((each.path for each in mounts() if each.path.startswith(f"{mountpoint}/")), ""):
         raise ClusterError(f"the mount on {inner} would be removed with the dead one; unmount it")

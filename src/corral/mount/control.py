@@ -16,7 +16,7 @@ from corral.base.errors import ClusterError
 from corral.base.text import shell_word
 from corral.base.world import ProcessId
 from corral.fuse.mounting import is_dead, learn_root
-from corral.fuse.mounttable import SUBTYPE, is_mounted, mounted_at, namespaces_with
+from corral.fuse.mounttable import is_mounted, mounted_at, namespaces_with
 from corral.fuse.restart.waiting import waits_at
 from corral.ipc.answers import MEMBERSHIP
 from corral.ipc.restart import WaitingMount
@@ -268,7 +268,7 @@ def refuse_waiting(mountpoint: Path) -> None:
 def _waiting_at(mountpoint: Path) -> WaitingMount | None:
     """A mount without any process may have a guardian that takes over in a moment, and then shows its state."""
     mounted = mounted_at(str(mountpoint))
-    if mounted is not None and mounted.type == SUBTYPE and servers.server_of(mounted) is None:
+    if mounted is not None and mounted.is_corral and servers.server_of(mounted) is None:
         is_dead(mounted.path)
     return servers.waiting_at(mounted)
 

@@ -15,6 +15,7 @@ from corral.fuse.restart.backlog import write_backlog
 from corral.fuse.restart.ledger import FINAL, OVERFLOWED
 from corral.fuse.servername import is_guardian
 from corral.fuse.session import Session
+from corral.fuse.syncing.block import DirtyBlock
 from corral.gfs.cache.restartstate import RestartState
 from corral.mount import succession
 from corral.mount.succession import HandedOver, MountPoint, Orders
@@ -37,6 +38,7 @@ class Guard:
             mount, session.device.fd, self._ledger, -1, syscalls.pidfd_open(os.getpid()), os.getpid()
         )
         self._has_passed = False
+        self._block: DirtyBlock | None = None
         self._guardian, self._channel = succession.start("corral.mount.guardian", self._orders)
         self._keeping: Final = asyncio.create_task(self._keep())
         session.leaves = self.leave
@@ -58,6 +60,13 @@ class Guard:
             self._guardian, self._channel = succession.start("corral.mount.guardian", self._orders)
         except OSError as error:
             log.error("the guardian of this mount cannot be started: %s", error)
+        if self._block is not None and self._block.is_open:
+            self.share(self._block)
+
+    def share(self, block: DirtyBlock) -> None:
+        """Gives the guardian the dirty block, and so each one that replaces it."""
+        self._block = block
+        self._channel.send(block.facts, [block.channel.fileno()])
 
     @property
     def has_started(self) -> bool:

@@ -13,6 +13,7 @@ answer. Without the guardian it would never be gone, and no recovery could begin
 
 import asyncio
 import ctypes
+import errno
 import logging
 import os
 import select
@@ -30,12 +31,13 @@ from corral.base.errors import ClusterError
 from corral.base.text import encodable
 from corral.base.time import SECOND
 from corral.fuse.mounting import abort_and_detach, abort_connection
-from corral.fuse.mounttable import SUBTYPE, MountEntry, mounts
-from corral.fuse.restart.backlog import read_backlog, write_backlog
-from corral.fuse.restart.ledger import FINAL, OVERFLOWED, SERVER, Ledger
+from corral.fuse.mounttable import MountEntry, mounts, own_entry
+from corral.fuse.restart.backlog import append_pending, read_backlog, write_backlog
+from corral.fuse.restart.ledger import FINAL, OVERFLOWED, SERVER, UNREPORTED, Ledger
 from corral.fuse.restart.standin import StandIn
 from corral.fuse.restart.waiting import ShownWait
 from corral.fuse.servername import NO_CONNECTION, is_barrier, take_guardian_name, take_name
+from corral.fuse.syncing.block import BlockFacts, DirtyBlock
 from corral.ipc.restart import WaitingMount, WaitKind
 from corral.mount import processes, succession
 from corral.mount.options import parse
@@ -48,6 +50,7 @@ from corral.real.proc.resident import stay_in_memory
 PR_SET_PDEATHSIG: Final = 1
 WATCH_S: Final = 1.0  # The main thread of a killed process can wait for a silent disk, and then sends no signal.
 LOOK_S: Final = 0.1
+ENDING_S: Final = 5.0  # For so long after the end of the connection, a sync or an unmount waits for the last commit.
 RESTART_PAUSE_S: Final = (0.2, 5.0)  # These are the first and the longest pause between two successors.
 FAILURE_PAUSE_S: Final = (2.0, 60.0)
 FORGET_S: Final = 600.0  # After a process has served for so long, earlier failures no longer lengthen the pauses.
@@ -94,6 +97,9 @@ class Guardian:
             socket=encodable(os.fsdecode(orders.mount.socket)),
         )  # fmt: skip
         self._successor: subprocess.Popen[bytes] | None = None
+        self._block: DirtyBlock | None = None
+        self._syncing: asyncio.Task[None] | None = None
+        self._standin: StandIn | None = None
         self._abandoned = 0  # The other mounts may still keep this grace, which no successor can use.
         self._is_deciding = False  # A successor has been told to go on, and may serve at any moment.
 
@@ -119,18 +125,50 @@ class Guardian:
         return bool(_events(self._orders.server, select.POLLIN))
 
     def _end(self, how: Callable[[MountEntry], object]) -> None:
+        self._end_block()  # An unmount would wait for the answer of this process.
         if self._is_connected:  # After an unmount, another program's mount can get the number.
             connection = self._mount.connection
             found = [each for each in mounts() if each.device == connection]
-            how(min(found, key=lambda each: each.path != self._path, default=MountEntry(connection, "", SUBTYPE, "")))
+            how(min(found, key=lambda each: each.path != self._path, default=own_entry(connection, "", "")))
+
+    def _end_block(self) -> None:
+        if self._block is not None:
+            self._block.end(is_durable=False)
+
+    def _answer_syncs(self) -> None:
+        """Answers the syncs while no process serves. No change is made meanwhile, so none has to wait."""
+
+        async def result() -> int:
+            has_losses = self._ledger.words[UNREPORTED] or (self._standin is not None and self._standin.has_losses)
+            return errno.EIO if has_losses else 0
+
+        async def answer(block: DirtyBlock) -> None:
+            await block.serve(result)
+            self._end_block()  # The successor starts a new one.
+
+        if self._block is not None:
+            self._syncing = asyncio.create_task(answer(self._block))
+
+    async def _next_message(self) -> tuple[succession.Message | None, list[int]]:
+        channel = Channel(self._orders.channel)
+        while True:
+            message, fds = await channel.receive()
+            if not isinstance(message, BlockFacts):
+                return message, fds
+            self._block = DirtyBlock(message, fds[0])
 
     async def _watch(self) -> tuple[succession.Message | None, list[int]]:
         """Returns the message with which the serving process has left, or None when it has died."""
         signalled = asyncio.Event()
         asyncio.get_running_loop().add_signal_handler(signal.SIGUSR1, signalled.set)
         ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGUSR1)
-        receiving = asyncio.ensure_future(Channel(self._orders.channel).receive())
+        receiving = asyncio.ensure_future(self._next_message())
+        connected_at = time.monotonic()
         while not receiving.done():
+            if self._is_connected:
+                connected_at = time.monotonic()
+            elif time.monotonic() > connected_at + ENDING_S:
+                self._end_block()
             has_died = self._server_is_gone or shows_end(fields_of(self._orders.server_pid))
             woken = asyncio.ensure_future(signalled.wait())
             awaited: list[asyncio.Future[Any]] = [receiving, woken]
@@ -187,10 +225,25 @@ class Guardian:
         self._show(since=int(time.time()), grace_ends=int(time.time() + (deadline - now()) / SECOND))
         orders = Orders(self._mount, self._orders.fuse, self._ledger.fd, -1, -1, 0, state, backlog, deadline)
 
-        async def go() -> int:
-            return os.dup(backlog)
+        self._answer_syncs()
+        unmounting = asyncio.create_task(self._let_unmount(backlog))
+        try:
+            return await self._find_successor(orders)
+        finally:
+            unmounting.cancel()
 
-        pause, longest = RESTART_PAUSE_S
+    async def _let_unmount(self, backlog: int) -> None:
+        """The unmount of a fuseblk waits for the reply to DESTROY, so the requests of a detached mount are read."""
+        while own_entry(self._mount.connection, "", "").has_device:
+            await asyncio.sleep(LOOK_S)
+            if not self._is_deciding and all(each.device != self._mount.connection for each in mounts()):
+                append_pending(self._orders.fuse, backlog)
+
+    async def _find_successor(self, orders: Orders) -> str:
+        async def go() -> int:
+            return os.dup(orders.backlog)
+
+        (pause, longest), deadline, state = RESTART_PAUSE_S, orders.deadline, orders.state
         while now() < deadline:
             attempt = asyncio.ensure_future(self._attempt(orders, go))
             try:
@@ -217,6 +270,9 @@ class Guardian:
         self._ledger.load()
         kills = parse([self._mount.options], sloppy=True).kills
         standin = StandIn(self._orders.fuse, self._mount.connection, self._ledger, kills=kills)
+        self._standin = standin
+        if self._syncing is None:
+            self._answer_syncs()
         standin.root_stats.place = self._path, self._mount.connection
         await asyncio.gather(standin.begin(passed, has_crashed=has_crashed), self._wait_gone(standin, has_crashed))
         barred = standin.barred.programs()
@@ -284,14 +340,22 @@ class Guardian:
             elif isinstance(message, Ready):
                 self._is_deciding = True
                 backlog = await go()
+                if self._block is not None and self._syncing is not None:
+                    self._syncing.cancel()
+                    if message.takes_block:
+                        channel.send(self._block.facts, [self._block.channel.fileno()])
                 channel.send(Go(), [backlog])
                 os.close(backlog)
         channel.close()
-        self._is_deciding = False
+        has_decided, self._is_deciding = self._is_deciding, False
         if self._ledger.words[SERVER] == successor.pid:
             take_guardian_name()
             self._successor = None
+            if self._block is not None:
+                self._block.channel.close()
             return True
+        if has_decided:
+            self._answer_syncs()
         await asyncio.wait([asyncio.ensure_future(_exit_of(successor))], timeout=WATCH_S)
         self._show(starting=0, error=error or self._why_ended(successor))
         return False

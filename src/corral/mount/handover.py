@@ -8,10 +8,14 @@ from typing import Any, Final, final
 
 import msgspec
 
+from corral.base.capabilities import Capability
 from corral.base.errors import ClusterError
 from corral.base.time import SECOND
+from corral.fuse.mount import Mount
 from corral.fuse.restart import takeover
-from corral.fuse.session import Session
+from corral.fuse.syncing import block
+from corral.fuse.syncing.mapped import MappedPages
+from corral.gfs.cache.restartstate import RestartState
 from corral.ipc.restart import BEGIN, CHECK, HAND_OVER_SECONDS, LEAVE_QUEUE, OUTCOME, QUEUE, Delay
 from corral.mount.guard import Guard
 from corral.participant.filesystem.restarting import Restarting
@@ -25,11 +29,13 @@ log = logging.getLogger("corral.mount")
 class HandOver:
     """Answers the questions of corrald. `begun` completes when it has asked for the hand-over."""
 
-    def __init__(self, restarting: Restarting, session: Session, guard: Guard, grace_s: int) -> None:
+    def __init__(self, restarting: Restarting, mounted: Mount, guard: Guard, pages: MappedPages, grace_s: int) -> None:
         self.begun: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.limit_s: float = HAND_OVER_SECONDS - RESERVE_SECONDS
         self._restarting: Final = restarting
-        self._session: Final = session
+        self._session: Final = mounted.session
+        self._entry: Final = mounted.entry
+        self._pages: Final = pages
         self._guard: Final = guard
         self._grace_s: Final = grace_s
         self._called_off: asyncio.Future[str] | None = None  # This is set while a hand-over is under way.
@@ -58,6 +64,11 @@ class HandOver:
             delay = Delay("its guardian has not started; if that lasts, the log of the mount has the cause")
         elif (delay := await self._restarting.check()) is None and self._session.requests.runs_command:
             delay = Delay("a grow, jadd or freeze is under way there; wait for its end")
+        if delay is None and self._entry.has_device and not await asyncio.to_thread(block.is_installed):
+            raise ClusterError(
+                f"the installed corral is {Capability.DIRTY_BLOCK.lacking}, or is incomplete, and would overlook this "
+                f"mount; unmount {self._entry.path} first, or install the later version again"
+            )
         if delay is not None and not queues:
             raise ClusterError(delay.sentence)
         return msgspec.to_builtins(delay)
@@ -73,15 +84,17 @@ class HandOver:
         self._called_off = None
         return None
 
+    async def _steps(self) -> tuple[RestartState, list[bytes]]:
+        async with self._pages.turn:  # A thread that waits for this mount would keep the process from ending.
+            return await self._restarting.hand_over(partial(takeover.pass_on, self._session), self._grace_s * SECOND)
+
     async def run(self) -> str | None:
         """Returns "" when the guardian has the connection, and None if the hand-over is called off. Otherwise it
         returns the reason, and the mount must withdraw. Once the requests are passed on, the mount cannot go on, so
         there is no time limit from then on."""
         loop, session, began = asyncio.get_running_loop(), self._session, time.monotonic()
         self.begun = loop.create_future()
-        steps = asyncio.ensure_future(
-            self._restarting.hand_over(partial(takeover.pass_on, session), self._grace_s * SECOND)
-        )
+        steps = asyncio.ensure_future(self._steps())
         try:
             await asyncio.wait((steps,), timeout=self.limit_s)
             if not steps.done() and not session.has_left:

@@ -31,6 +31,8 @@ SWITCHES: Final = {
     "dirsync": ("dirsync", True),
     "sync": ("sync", True),
     "async": ("sync", False),
+    "syncfs": ("syncfs", True),
+    "nosyncfs": ("syncfs", False),
     "idlecommit": ("idle_commit", True),
     "noidlecommit": ("idle_commit", False),
     "directthreads": ("direct_threads", True),
@@ -58,7 +60,7 @@ WITHOUT_EFFECT: Final = frozenset(
 PREFIXES_WITHOUT_EFFECT: Final = (
     *("x-", "X-", "comment=", "user=", "helper=", "uhelper="),
     # The kernel shows these for a mount, and mount(8) repeats them to remount it.
-    *("user_id=", "group_id=", "max_read="),
+    *("user_id=", "group_id=", "max_read=", "blksize="),
 )
 
 
@@ -83,6 +85,7 @@ class MountOptions(NamedTuple):
     context: str = ""  # SELinux gives all files this label. It is between double quotes, because it may have commas.
     direct_threads: bool = True  # threads in C serve most requests with O_DIRECT
     allow_other: bool = False  # Other users may enter the mount of an ordinary user, as they may every mount of root.
+    syncfs: bool = True  # A mount of root makes syncfs(2) commit at any price, or is refused.
 
     def __str__(self) -> str:
         """The text from which `parse` reads the same options."""

@@ -32,6 +32,7 @@ from corral.fuse.restart import takeover
 from corral.fuse.restart.ledger import SERVER
 from corral.fuse.servername import NO_CONNECTION, take_name
 from corral.fuse.session import Session
+from corral.fuse.syncing.block import DirtyBlock
 from corral.gfs.admin.scrub.fixed import note_overwritten
 from corral.gfs.filesystem import GfsFilesystem
 from corral.gfs.volume import VolumeOptions
@@ -47,9 +48,10 @@ from corral.mount.lunreport import LunWatch
 from corral.mount.options import MountOptions
 from corral.mount.places import is_device_of, is_place_of
 from corral.mount.remounting import show_options
-from corral.mount.report import MountReporter, sync_of
+from corral.mount.report import MountReporter
 from corral.mount.result import MountResult
 from corral.mount.succession import MountPoint
+from corral.mount.syncing import Syncs
 from corral.participant.endpoint import native_endpoint
 from corral.participant.filesystem.datastorecheck import DatastoreCheck
 from corral.participant.filesystem.localmount import LocalMount, ReadingMount
@@ -81,6 +83,10 @@ class Succession(Protocol):
     def losses(self) -> str: ...
 
     @property
+    def block(self) -> DirtyBlock | None:
+        """The dirty block of the last process. It is known after `take_over`."""
+
+    @property
     def is_planned(self) -> bool:
         """The last process has handed the mount over, and its programs lose nothing."""
 
@@ -100,7 +106,7 @@ class InCluster(NamedTuple):
     succession: Succession | None
 
 
-def fuse_options(device: str, options: MountOptions) -> Options:
+def fuse_options(device: str, options: MountOptions, block: int = 0) -> Options:
     return Options(
         source=device,
         read_only=options.read_only,
@@ -110,6 +116,7 @@ def fuse_options(device: str, options: MountOptions) -> Options:
         executable=options.executable,
         nonempty=True,  # as mount(8): a forgotten file must not keep a machine from its filesystem at boot
         context=options.context,
+        block=block,
         replaces=int(os.environ.get(callers.REPLACES, 0)),
     )
 
@@ -217,12 +224,15 @@ async def _serve(
     participant = None if cluster is None else cluster.participant
     mounted: Mount | None = None
     guard: Guard | None = None
+    syncs = Syncs(mountpoint, options)
     try:
         barriers = None if cluster is None else await probe()
-        mounted = await _mount(world, native, cluster, device, mountpoint, options)
+        mounted = await _mount(world, native, cluster, device, mountpoint, options, syncs)
         session = mounted.session
         assert native.filesystem is not None
         guard = _guard(mounted, native.filesystem, cluster, device, options)
+        inherited = None if cluster is None or cluster.succession is None else cluster.succession.block
+        syncs.begin(mounted, native.filesystem, inherited, guard.share)
         result.begin()
         if not isinstance(native, ReadingMount):
             session.serve_freezes(native.freezer, native.filesystem.volume.changes.keeps_waiting)
@@ -233,15 +243,8 @@ async def _serve(
         session.unmounted.add_done_callback(lambda _: take_name(NO_CONNECTION))
         hand_over = None
         if cluster is not None and barriers is not None and isinstance(native, NativeMount):
-            _use_barriers(barriers, session.notifier)
-            takeover.watch_durability(session, native.filesystem.durability)
-            if cluster.succession is not None:
-                cluster.succession.commit(mounted)
-            _report(mounted, device, mountpoint, world, native, cluster, direct, barriers)
-            cluster.participant.answers[MOUNT_SYNC] = partial(_sync, native.filesystem)
-            cluster.participant.answers[RESTART] = hand_over = HandOver(
-                native.restarting, session, guard, options.grace
-            )
+            hand_over = _serve_cluster(mounted, native, cluster, barriers, guard, syncs, options.grace)
+            _report(mounted, device, mountpoint, world, native, cluster, direct, barriers, syncs)
         if learns_root:
             mounted.learn_root()
         log.info("mounted %s on %s", device, mountpoint)
@@ -269,12 +272,19 @@ async def _serve(
             result.set(f"a bug in corral: {error!r}")
         raise
     finally:
+        syncs.close()
         if guard is not None:
             guard.close()
 
 
 async def _mount(
-    world: RealWorld, native: AnyMount, cluster: InCluster | None, device: str, mountpoint: str, options: MountOptions
+    world: RealWorld,
+    native: AnyMount,
+    cluster: InCluster | None,
+    device: str,
+    mountpoint: str,
+    options: MountOptions,
+    syncs: Syncs,
 ) -> Mount:
     """Opens the filesystem, and mounts it or takes a mount point over."""
     is_open = False
@@ -291,9 +301,9 @@ async def _mount(
     try:
         if cluster is None or cluster.succession is None:
             may_reply = None if cluster is None else cluster.participant.may_act
-            mounted = await mount(
-                make, mountpoint, fuse_options(device, options), may_reply=may_reply, polling=world.polling
-            )
+            block = await syncs.prepare(may_change_type=cluster is None or cluster.participant.identity.knows_fuseblk)
+            chosen = fuse_options(device, options, block)
+            mounted = await mount(make, mountpoint, chosen, may_reply=may_reply, polling=world.polling)
             mounted.session.ledger.words[SERVER] = os.getpid()
             return mounted
         assert isinstance(native, NativeMount)
@@ -350,6 +360,26 @@ def _serve_directly(
     return direct
 
 
+def _serve_cluster(
+    mounted: Mount,
+    native: NativeMount,
+    cluster: InCluster,
+    barriers: Barriers,
+    guard: Guard,
+    syncs: Syncs,
+    grace_s: int,
+) -> HandOver:
+    """Begins the work that only a mount of a cluster has. A successor serves its requests from here on."""
+    assert native.filesystem is not None
+    _use_barriers(barriers, mounted.session.notifier)
+    takeover.watch_durability(mounted.session, native.filesystem.durability)
+    if cluster.succession is not None:
+        cluster.succession.commit(mounted)
+    hand_over = HandOver(native.restarting, mounted, guard, syncs.pages, grace_s)
+    cluster.participant.answers.update({MOUNT_SYNC: partial(_sync, native.filesystem), RESTART: hand_over})
+    return hand_over
+
+
 def _use_barriers(barriers: Barriers, notifier: KernelNotifier) -> None:
     notifier.entry_waits = barriers.by_notification
     if lack := barriers.lack():
@@ -371,6 +401,7 @@ def _report(
     cluster: InCluster,
     direct: DirectLoop | None,
     barriers: Barriers,
+    syncs: Syncs,
 ) -> None:
     """Lets operators ask for the figures of this mount: `corral top`, the metrics, and the page in the browser."""
     session, answers, participant = mounted.session, native.answers, cluster.participant
@@ -386,7 +417,7 @@ def _report(
     discards = native.filesystem.discards
     reporter.freeze, reporter.discard_error = answers.freeze, lambda: discards.failure
     reporter.dead_loops = lambda: dead_loops(session.ledger, mounted.entry.device)
-    reporter.sync = sync_of(session, always=native.filesystem.volume.options.sync)
+    reporter.sync = syncs.state
     reporter.kernel_lack = lambda: barriers.lack(session.notifier.barrier.failure)
     reporter.lun = LunWatch(world, native.filesystem.volume.device.latencies, device_number(device))
     reporter.last_scrub = native.filesystem.scrubs.last

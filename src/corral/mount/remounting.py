@@ -9,7 +9,7 @@ from typing import Final
 
 from corral.base.errors import ClusterError
 from corral.base.hostmounts import split_options
-from corral.fuse.mounttable import SUBTYPE, mounted_at
+from corral.fuse.mounttable import mounted_at
 from corral.mount import servers
 from corral.mount.options import FLAGS, SWITCHES, WITH_VALUES, MountOptions, parse
 from corral.real import syscalls
@@ -30,7 +30,7 @@ def _shown_options(mountpoint: str) -> MountOptions | None:
     mounted = mounted_at(mountpoint)
     if (waiting := servers.waiting_at(mounted)) is not None:
         return parse([waiting.options], sloppy=True)
-    server = servers.server_of(mounted) if mounted is not None and mounted.type == SUBTYPE else None
+    server = servers.server_of(mounted) if mounted is not None and mounted.is_corral else None
     shown = None if server is None else procfs.memory_file_of(server.pid, NAME)
     return shown and parse([shown[1].removeprefix(f"/memfd:{NAME}").removesuffix(" (deleted)")], sloppy=True)
 

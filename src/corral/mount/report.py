@@ -16,7 +16,6 @@ from corral.base.text import encodable
 from corral.base.time import FOREVER, SECOND, Instant
 from corral.base.world import World
 from corral.fuse.kernelusers import LoopDevice
-from corral.fuse.restart.ledger import SYNCFS
 from corral.fuse.restart.losses import last_loss
 from corral.fuse.session import Session
 from corral.gfs.disk.format import BlockDamaged
@@ -30,7 +29,6 @@ from corral.ipc.condition import (
     PendingDeletions,
     QuotaUse,
     ScrubResult,
-    SyncKind,
     TrimState,
 )
 from corral.ipc.freezes import Freeze
@@ -40,13 +38,6 @@ FRESH_NS: Final = 2 * SECOND  # for which the space is not read again
 QUOTA_FRESH_NS: Final = 60 * SECOND  # The exact use of quotas needs locks of all nodes.
 QUOTAS_MAX: Final = 1000
 READ_SECONDS: Final = 0.25  # for which an answer waits for the space
-
-
-def sync_of(session: Session, *, always: bool) -> SyncKind:
-    """Returns how a program makes all its changes on this mount durable. The kernel's INIT must have been answered."""
-    if always:
-        return SyncKind.ALWAYS
-    return SyncKind.SYNCFS if session.ledger.words[SYNCFS] else SyncKind.FSYNC
 
 
 async def _fullest_quota(filesystem: Limiting) -> QuotaUse | None:
@@ -87,7 +78,7 @@ class MountReporter:
         self.kept_for: Callable[[], Iterable[int]] = tuple
         self.deletions: Callable[[], tuple[int, int]] = lambda: (0, 0)
         self.is_successor, self.losses = False, ""
-        self.sync = ""
+        self.sync: Callable[[], tuple[str, str]] = lambda: ("", "")
         self.lost_pages: LostPages | None = None
         self.last_scrub: Callable[[], Awaitable[LastScrub]] | None = None
         self.last_trim: Callable[[], Awaitable[TrimRecord]] | None = None
@@ -120,18 +111,19 @@ class MountReporter:
             await asyncio.wait((self._reading,), timeout=READ_SECONDS)
         barred, loops = self._session.barred, [DeadLoop(each.name, encodable(each.file)) for each in self.dead_loops()]
         lost_at, lost_files = last_loss(self._session.ledger)
+        sync, sync_lack = self.sync()
         report = msgspec.structs.replace(
             self._report(), freeze=self.freeze(), direct_off=self.direct_off(), discard_error=self.discard_error(),
             barred=() if barred is None else tuple(barred.programs()[:BARRED_MAX]),
             nfsd_barred=barred is not None and barred.has_nfs_server(), dead_loops=tuple(loops[:BARRED_MAX]),
             kept_for=tuple(sorted(set(self.kept_for()))), lost_pages=self._page_loss(),
-            is_successor=self.is_successor, losses=self.losses, sync=self.sync, kernel_lack=self.kernel_lack(),
+            is_successor=self.is_successor, losses=self.losses, sync=sync, kernel_lack=self.kernel_lack(),
             marked_damaged=self.marked_damaged(), damaged_journal=self.damaged_journal(), scrub=self._scrub,
             lost_changes=ChangeLoss(lost_at, lost_files) if lost_at else None,
             lun=None if self.lun is None else self.lun.state(), fullest_quota=self._quota,
             overwritten=self._overwritten, threads_off=self.threads_off(), trim=self._trim,
             deletions=PendingDeletions(*self.deletions()),
-            takes_turns=self.takes_turns(),
+            takes_turns=self.takes_turns(), sync_lack=sync_lack,
         )  # fmt: skip
         return msgspec.to_builtins(report)
 

@@ -16,7 +16,7 @@ SCRIPT: Final = """\
 # Mounts a filesystem of corral. Parameters: device, directory, options, unit.
 device=$OCF_RESKEY_device directory=$OCF_RESKEY_directory options=$OCF_RESKEY_options unit=${OCF_RESKEY_unit-corrald}
 
-is_mounted() { findmnt --noheadings --types fuse.corral --mountpoint "$directory" > /dev/null; }
+is_mounted() { findmnt --noheadings --types fuse.corral,fuseblk.corral --mountpoint "$directory" > /dev/null; }
 
 # Without -c, umount(8) examines the directory first, and would wait with a mount that waits for its next process.
 unmount() { umount -c "$@" "$(realpath --canonicalize-missing "$directory")"; }

@@ -17,7 +17,7 @@ from typing import Final
 
 from corral.base.world import ProcessId
 from corral.fuse import servername
-from corral.fuse.mounttable import SUBTYPE, MountEntry, mounts
+from corral.fuse.mounttable import MountEntry, mounts
 from corral.fuse.restart.waiting import waiting_mounts, waiting_of, waits_at
 from corral.ipc.restart import WaitingMount
 from corral.mount import processes
@@ -51,7 +51,7 @@ def server_of(mounted: MountEntry) -> ProcessId | None:
 
 def waiting_at(mounted: MountEntry | None) -> WaitingMount | None:
     """Returns the state of a mount if it waits for its next process. No request goes to the mount."""
-    server = server_of(mounted) if mounted is not None and mounted.type == SUBTYPE else None
+    server = server_of(mounted) if mounted is not None and mounted.is_corral else None
     return None if server is None else waiting_of(server.pid)
 
 

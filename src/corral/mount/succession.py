@@ -19,6 +19,7 @@ from corral.base.errors import ClusterError
 from corral.base.text import encodable, excerpt
 from corral.base.world import ProcessId
 from corral.fuse.mounttable import MountEntry
+from corral.fuse.syncing.block import BlockFacts
 from corral.real import syscalls
 from corral.real.proc import procfs
 from corral.real.proc.process import boot_id, start_time
@@ -78,14 +79,17 @@ class HandedOver(msgspec.Struct, frozen=True, tag="handed over"):
 
 
 class Ready(msgspec.Struct, frozen=True, tag="ready"):
-    """A successor asks for the connection."""
+    """A successor asks for the connection. With `takes_block`, it gets the dirty block before Go. A process that
+    kept the block without answering would hold every sync(2) of the host."""
+
+    takes_block: bool = False
 
 
 class Go(msgspec.Struct, frozen=True, tag="go"):
     """The answer to Ready. The descriptor of the backlog comes with it."""
 
 
-Message = Failed | HandedOver | Ready | Go
+Message = Failed | HandedOver | Ready | Go | BlockFacts
 
 
 def failed(reason: str) -> Failed:

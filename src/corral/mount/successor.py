@@ -24,12 +24,13 @@ from corral.fuse import protocol as p
 from corral.fuse.coherence.notify import KernelNotifier
 from corral.fuse.kernelusers import remember_loops
 from corral.fuse.mount import Mount, served
-from corral.fuse.mounttable import SUBTYPE, MountEntry
+from corral.fuse.mounttable import own_entry
 from corral.fuse.restart import takeover
 from corral.fuse.restart.backlog import head_of, read_backlog
 from corral.fuse.restart.barred import Barred
 from corral.fuse.restart.ledger import DEAD, DIRECTORY, FLAGS, RETIRED, SERVER, Ledger
 from corral.fuse.servername import take_successor_name
+from corral.fuse.syncing.block import BlockFacts, DirtyBlock
 from corral.gfs.cache.restartstate import KernelState, KnownFile, OpenFile, RestartState
 from corral.gfs.disk.device import Device
 from corral.gfs.disk.superblock import MountRefused, read
@@ -70,6 +71,7 @@ class Successor:
         self.mount: Final = orders.mount
         self.losses: Final = orders.losses
         self.is_planned: Final = orders.state >= 0
+        self.block: DirtyBlock | None = None
         self._orders: Final = orders
         self._channel: Final = channel
         self._options: Final = parse([orders.mount.options], sloppy=True)
@@ -121,7 +123,7 @@ class Successor:
         native.restarting.resume(kernel_state(ledger) if state is None else state.kernel)
         self._state = None
         path, source = os.fsdecode(self.mount.mountpoint), os.fsdecode(self.mount.device)
-        entry = MountEntry(self.mount.connection, path, SUBTYPE, source)
+        entry = own_entry(self.mount.connection, path, source)
         mounted = served(
             native.filesystem, notifier, self._orders.fuse, entry, may_reply=may_reply, polling=world.polling,
             ledger=ledger,
@@ -131,8 +133,11 @@ class Successor:
         return mounted
 
     async def _ask_for_connection(self, world: RealWorld) -> list[bytes]:
-        self._channel.send(Ready())
+        self._channel.send(Ready(takes_block=True))
         message, fds = await self._channel.receive()
+        if isinstance(message, BlockFacts):
+            self.block = DirtyBlock(message, fds[0])
+            message, fds = await self._channel.receive()
         if isinstance(message, Go):
             backlog = read_backlog(fds[0])
             os.close(fds[0])

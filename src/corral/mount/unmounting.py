@@ -12,14 +12,23 @@ import math
 import os
 import signal
 import subprocess
+import threading
 from pathlib import Path
 from typing import Final
 
 from corral.base.errors import ClusterError
 from corral.base.text import shell_word
 from corral.base.world import ProcessId
-from corral.fuse.mounting import MountError, abort_and_detach, is_dead, unmount
-from corral.fuse.mounttable import SUBTYPE, MountEntry, absolute, is_mounted, mounted_at, mounts, namespaces_with
+from corral.fuse.mounting import MountError, abort_and_detach, abort_connection, is_dead, unmount
+from corral.fuse.mounttable import (
+    MountEntry,
+    absolute,
+    device_parts,
+    is_mounted,
+    mounted_at,
+    mounts,
+    namespaces_with,
+)
 from corral.fuse.restart.waiting import waiting_of
 from corral.ipc.restart import WaitKind
 from corral.mount import processes, servers
@@ -46,9 +55,13 @@ def unmount_and_wait(
             "before that may be lost"
         )
     _leave(mounted.path)
+    aborting = threading.Timer(FORCE_SECONDS, abort_connection, [mounted])
+    if force:  # The unmount of a fuseblk waits for a reply of its process.
+        aborting.start()
     try:
         unmount(mounted.path, lazy=lazy and not force)
     except MountError as error:
+        aborting.cancel()
         if force:
             _force(mounted, server, error, lazy=lazy)
         elif or_read_only:
@@ -57,6 +70,8 @@ def unmount_and_wait(
             return False
         else:
             raise
+    finally:
+        aborting.cancel()
     while server is not None and watched is not None:
         if left := _wait_written(mounted, server, progress, FORCE_SECONDS if force else math.inf):
             progress(left)
@@ -91,7 +106,7 @@ def _find(path: str) -> MountEntry:
     if mounted is not None:
         return mounted
     for each in reversed(mounts()):
-        if each.type == SUBTYPE and absolute(each.source) == absolute(path) and is_mounted(each):
+        if each.is_corral and absolute(each.source) == absolute(path) and is_mounted(each):
             return each
     raise ClusterError(f"nothing is mounted on {path}")
 
@@ -152,6 +167,7 @@ def _other_use(mounted: MountEntry, server: ProcessId) -> str:
         return ""  # the kernel may have given the number to another mount
     if users := namespaces_with(mounted.device):
         return f"it stays in use in other mount namespaces, such as that of process {users[0]}"
-    if (BACKING_DEVICES / f"0:{mounted.device}").exists():
+    major, minor = device_parts(mounted.device)
+    if (BACKING_DEVICES / (f"{major}:{minor}" + "-fuseblk" * mounted.has_device)).exists():
         return "it stays in use by files that were open at `umount -l`, or by a mount namespace without a process"
     return ""

@@ -223,6 +223,7 @@ class NodeParts:
             keeps_keys=self.keys is not None and self.config.fence.reservations is not None,
             disk_timeout_ns=self.config.disk_limit_ns,
             waits_for_writes=True,
+            knows_fuseblk=True,
             poll=self.config.polls,
             ports=self.config.ports_of(self.node),
             transport=self.config.comm.provider,

@@ -243,7 +243,7 @@ def test_mount_8_mounts_remounts_and_unmounts(one: Local, unmounted: Path, tmp_p
         umount "$2"
         refused grep "$2" /proc/self/mountinfo
         mount -t corral -o "ro,nosuid,socket=$3" "$1" "$2"
-        grep "$2 ro,nosuid,relatime.* fuse.corral .* ro," /proc/self/mountinfo
+        grep "$2 ro,nosuid,relatime.* fuse.*corral .* ro," /proc/self/mountinfo
         refused mount -o remount,rw "$2"
         refused touch "$2/new"
         umount "$2"

@@ -55,7 +55,7 @@ class Site:
         return self.corral(f"{words} {more}")
 
     def mounted(self, name: str) -> list[str]:
-        return sorted(self.run(name, "awk '$3 == \"fuse.corral\" {print $2}' /proc/mounts").split())
+        return sorted(self.run(name, "awk '$3 ~ /^fuse.*corral$/ {print $2}' /proc/mounts").split())
 
 
 @pytest.fixture(scope="module")

@@ -24,5 +24,12 @@ def enter_own() -> None:
     os.environ[ENTERED] = "1"
     # The unmount would reach the originals if the copies were still their peers.
     if subprocess.run(["mount", "--make-rslave", "/"], capture_output=True, check=False).returncode == 0:
-        drop = ["umount", "--all", "--lazy", "--internal-only", "--no-canonicalize", "--types=fuse.corral"]
+        drop = [
+            "umount",
+            "--all",
+            "--lazy",
+            "--internal-only",
+            "--no-canonicalize",
+            "--types=fuse.corral,fuseblk.corral",
+        ]
         subprocess.run(drop, capture_output=True, check=False)

@@ -75,10 +75,8 @@ def test_a_pending_deletion_is_shown_with_its_space(status):
     assert document["nodes"][0]["mounts"][0]["deletions"] == {"files": 2, "bytes_max": 5 << 30}
 
 
-def test_each_mount_shows_the_command_that_makes_its_changes_durable(status):
-    _, lines, document = status(*(mounted(n, sync=each) for n, each in enumerate(("fsync", "syncfs", "always"), 1)))
-    shown = [line.partition("/dev/sdb ")[2] for line in lines if "3.0G" in line]
-    assert shown == ["sync /srv/data", "sync", "none is needed"]
+def test_the_document_has_the_call_that_makes_the_changes_of_a_mount_durable(status):
+    _, _, document = status(*(mounted(n, sync=each) for n, each in enumerate(("fsync", "syncfs", "always"), 1)))
     assert [node["mounts"][0]["sync"] for node in document["nodes"]] == ["fsync", "syncfs", "always"]
 
 

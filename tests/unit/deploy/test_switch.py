@@ -172,6 +172,13 @@ def test_a_login_without_root_is_named_as_the_cause() -> None:
         BARE.run([SimpleNamespace(name="alpha", login=SimpleNamespace(user=1000, sudo=False))])
 
 
+@pytest.mark.parametrize(("options", "is_refused"), [("defaults,_netdev", True), ("rw,nosyncfs", False), ("ro", False)])
+def test_a_host_without_loop_devices_is_found_before_the_first_change(tmp_path, options, is_refused):
+    (fstab := tmp_path / "fstab").write_text(f"/dev/sda / ext4 defaults 0 1\n/dev/sdb /srv/data corral {options} 0 0\n")
+    assert ("modprobe loop" in upgrade.lack_of_sync(Here("alpha"), str(fstab), str(tmp_path / "none"))) == is_refused
+    assert "modprobe loop" not in upgrade.lack_of_sync(Here("alpha"), str(fstab), str(fstab))
+
+
 def test_a_disk_without_room_is_found_before_the_first_change(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "pyvenv.cfg").touch()
     assert upgrade.lack_of_room(Here("alpha"), str(tmp_path)) == ""

@@ -278,12 +278,15 @@ def test_loop_devices_and_nfs_clients_are_found_by_their_files(tmp_path, monkeyp
     attach(10, "/srv/data/iso", read_only=1)
     (tmp_path / "clients/3").mkdir(parents=True)
     state = '- 0x01: {{ type: open, access: rw, deny: --, superblock: "{}", filename: "a", owner: "o" }}\n'
-    (tmp_path / "clients/3/states").write_text(state.format("00:2f:6") + state.format("00:30:7"))
+    (tmp_path / "clients/3/states").write_text(
+        state.format("00:2f:6") + state.format("00:30:7") + state.format("07:2f:5")
+    )
     assert kernelusers.kernel_users(47, {5: b"/vm/a", 6: b"/iso", 7: b""}) == {
         5: ["/dev/loop0", "/dev/loop1"],
         6: ["/dev/loop10", "nfsd"],
         7: [],
     }
+    assert list(kernelusers.nfs_files(7 << 20 | 47)) == [5]
     with closing(Ledger()) as ledger:
         kernelusers.remember_loops(ledger, 47)
         (tmp_path / "block/loop0").rename(tmp_path / "detached")

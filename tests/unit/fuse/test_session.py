@@ -321,11 +321,11 @@ async def test_before_linux_6_16_pages_that_are_being_written_back_are_waited_fo
         node, handle = await create(kernel, b"file")
         filesystem.gate("write_from_cache")
         kernel.send(p.WRITE, write_body(handle, 0, b"one,", p.WRITE_CACHE), node=node)
-        assert not await kernel.session.write_back(0.1)
-        writing = asyncio.ensure_future(kernel.session.write_back(5))
+        writing = asyncio.ensure_future(kernel.session.write_back([node]))
+        assert not (await asyncio.wait([writing], timeout=0.1))[0]
         kernel.send(p.WRITE, write_body(handle, 4, b"two", p.WRITE_CACHE), node=node)
         filesystem.open_gate("write_from_cache")
-        assert await writing
+        await writing
         assert filesystem.at("file").data == b"one,two"
 
 

@@ -1,11 +1,25 @@
-"""SYNCFS, which Linux sends from version 7.4 on."""
+"""SYNCFS, and the server of the dirty block between sockets that stand for the kernel, the holder and the mount."""
 
 import asyncio
+import contextlib
+import errno
+import os
+import select
+import socket
 import struct
+import threading
+
+import pytest
 
 from corral.fuse import protocol as p
-from corral.mount.report import sync_of
+from corral.fuse import replies
+from corral.fuse.restart.backlog import append_pending, read_backlog, write_backlog
+from corral.fuse.restart.ledger import SENDS_SYNCFS
+from corral.fuse.syncing import program
+from corral.fuse.syncing.mapped import MappedPages
+from corral.fuse.syncing.program import ANSWER, ENDED, QUESTION
 from tests.support.models.memfs import MemoryFilesystem
+from tests.support.plants.beside import caught_by
 from tests.unit.fuse.kernel import Kernel
 
 
@@ -21,11 +35,11 @@ def test_the_session_asks_for_syncfs_if_the_kernel_offers_it():
     async def high_flags(offered):
         kernel = await Kernel(Synced()).start()
         _, payload = await kernel.ask(p.INIT, struct.pack("=IIIII44x", 7, 47, 0, p.INIT_EXT, offered >> 32))
-        assert sync_of(kernel.session, always=False) == ("syncfs" if offered else "fsync")
+        assert kernel.session.ledger.words[SENDS_SYNCFS] == (offered == 1 << 44)
         await kernel.__aexit__()
         return struct.unpack_from("=I", payload, 32)[0] << 32
 
-    assert [asyncio.run(high_flags(offered)) for offered in (0, 1 << 43)] == [0, 1 << 43]
+    assert [asyncio.run(high_flags(offered)) for offered in (0, 1 << 43, 1 << 44)] == [0, 0, 1 << 44]
 
 
 def test_without_a_lease_only_a_syncfs_with_nothing_to_do_is_answered():
@@ -44,3 +58,146 @@ def test_without_a_lease_only_a_syncfs_with_nothing_to_do_is_answered():
             assert await kernel.answer() == (asked, 0, b"")
 
     asyncio.run(asyncio.wait_for(story(), 60))
+
+
+def test_destroy_needs_no_lease():
+    async def story():
+        lease = [True]
+        async with Kernel(Synced(), may_reply=lambda: lease[0]) as kernel:
+            lease[0] = False
+            assert await kernel.ask(p.DESTROY, b"") == (0, b"")
+
+    asyncio.run(asyncio.wait_for(story(), 60))
+
+
+def test_a_sync_of_the_mount_begins_with_the_mapped_pages():
+    """The pages of file 8 cannot be written by an fsync, so they are dropped."""
+    steps = []
+
+    class Noting(Synced):
+        async def syncfs(self):
+            steps.append("commit")
+
+    async def write_pages(file):
+        steps.append(f"fsync {file}")
+        return file == 7
+
+    async def drop(files):
+        steps.append(f"drop {files}")
+
+    async def story():
+        async with Kernel(Noting()) as kernel:
+            session = kernel.session
+            session.notifier.write_pages, session.write_back = write_pages, drop
+            session.operations.write_mapped = MappedPages(session, lambda: [7, 8]).write_back
+            assert await kernel.ask(p.SYNCFS, bytes(8)) == (0, b"")
+
+    asyncio.run(asyncio.wait_for(story(), 60))
+    assert steps == ["fsync 7", "fsync 8", "drop [8]", "commit"], "FUSE-55"
+
+
+@caught_by("FUSE-55", test_a_sync_of_the_mount_begins_with_the_mapped_pages)
+def test_plant_syncs_skip_mapped_pages(patch):
+    patch.setattr(MappedPages, "write_back", lambda _self: asyncio.sleep(0))
+
+
+def pair():
+    return socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+
+
+def request(opcode, unique, body=b""):
+    return p.HEADER.pack(p.HEADER_SIZE + len(body), opcode, unique, 1, 0, 0, 0, 0, 0) + body
+
+
+def test_the_guardian_answers_destroy_and_keeps_all_other_requests():
+    kernel, ours = pair()
+    with kernel, ours, open(write_backlog([request(p.STATFS, 2)]), "rb") as backlog:
+        ours.setblocking(False)
+        for each in (request(p.RELEASE, 4, bytes(24)), request(p.DESTROY, 6)):
+            kernel.send(each)
+        append_pending(ours.fileno(), backlog.fileno())
+        assert kernel.recv(100) == replies.reply(6, b"")
+        assert read_backlog(backlog.fileno()) == [request(p.STATFS, 2), request(p.RELEASE, 4, bytes(24))]
+
+
+class Block:
+    def __init__(self, stack):
+        ends = [stack.enter_context(each) for _ in range(3) for each in pair()]
+        self.kernel, connection, self.mount, channel, self.holder, holder = ends
+        for each in (self.kernel, self.mount, self.holder):
+            each.settimeout(20)
+        channel.setblocking(False)
+        self._to_holder = os.dup(holder.fileno())
+        self._server = program.Server(connection.fileno(), channel.fileno(), self._to_holder, holder.fileno())
+        self.thread = threading.Thread(target=self._server.run, daemon=True)
+        self.thread.start()
+
+    def write(self, unique):
+        self.kernel.send(request(p.WRITE, unique, struct.pack("=QQI20x", 0, 0, program.SIZE) + bytes(program.SIZE)))
+
+    def dirty(self):
+        """Plays the holder, and returns the number of the question that follows."""
+        assert self.holder.recv(1)
+        while select.select([self.mount], [], [], 0)[0]:
+            self.mount.recv(100)  # These repeat the last question.
+        assert not select.select([self.kernel, self.mount], [], [], 2 * program.REPEAT_S)[0], "FUSE-53"
+        self.holder.send(b"!")
+        return QUESTION.unpack(self.mount.recv(100))[0]
+
+    def reply(self):
+        _, error, unique = replies.HEADER.unpack_from(self.kernel.recv(100))
+        return unique, -error
+
+    def end(self):
+        self.mount.close()
+        self.thread.join(20)
+        assert not self.thread.is_alive()
+
+
+@pytest.fixture
+def block():
+    with contextlib.ExitStack() as stack:
+        yield (made := Block(stack))
+        made.end()
+
+
+def test_a_write_of_the_block_waits_for_a_commit_that_begins_after_it(block):
+    block.write(2)
+    first = block.dirty()
+    block.write(4)
+    block.kernel.send(request(p.GETATTR, 6, bytes(16)))
+    assert block.reply() == (6, 0)
+    assert QUESTION.unpack(block.mount.recv(100)) == (first,)  # The process that has read it may have died.
+    block.mount.send(ANSWER.pack(first, 0))
+    assert block.reply() == (2, 0)
+    second = block.dirty()
+    block.mount.send(ANSWER.pack(first, 0))
+    block.mount.send(ANSWER.pack(second, errno.EIO))
+    assert block.reply() == (4, errno.EIO), "FUSE-53"
+
+
+@caught_by("FUSE-53", test_a_write_of_the_block_waits_for_a_commit_that_begins_after_it)
+def test_plant_the_mount_is_asked_before_the_page_is_dirty(patch):
+    def hurried(self, request=program.Server._request):
+        request(self)
+        self._is_asking = True
+
+    patch.setattr(program.Server, "_request", hurried)
+
+
+@caught_by("FUSE-53", test_a_write_of_the_block_waits_for_a_commit_that_begins_after_it)
+def test_plant_an_earlier_answer_counts(patch):
+    def counted_once(self, dirtied=program.Server._dirtied):
+        self._number = ENDED
+        dirtied(self)
+
+    patch.setattr(program.Server, "_dirtied", counted_once)
+
+
+def test_without_a_holder_a_write_waits_until_the_mount_has_ended_well(block, monkeypatch):
+    monkeypatch.setattr(program, "LINGER_S", 0.01)
+    block.holder.close()
+    block.write(2)
+    assert not select.select([block.kernel, block.mount], [], [], 2 * program.REPEAT_S)[0]
+    block.mount.send(ANSWER.pack(ENDED, 0))
+    assert block.reply() == (2, 0)

@@ -224,6 +224,7 @@ tests:
       - {series: 'corral_health_check{job="corral",instance="a",code="LONG_WAIT",severity="warning"}', values: 0x10 1x70}
       - {series: 'corral_health_check{job="corral",instance="a",code="FILESYSTEM_NEARLY_FULL",severity="warning"}', values: 0x10 1x70}
       - {series: 'corral_health_check{job="corral",instance="a",code="DIRECT_IO_SLOW",severity="warning"}', values: 0x10 1x70}
+      - {series: 'corral_health_check{job="corral",instance="a",code="SYNC_IMPAIRED",severity="warning"}', values: 0x10 1x70}
       - {series: 'corral_health_check{job="corral",instance="a",code="KERNEL_LACKS_LOCK",severity="warning"}', values: 0x10 1x70}
       - {series: 'corral_health_check{job="corral",instance="a",code="CHANGES_LOST",severity="warning"}', values: 0x10 1x70}
       - {series: 'corral_health_check{job="corral",instance="a",code="MAPPED_WRITES_LOST",severity="warning"}', values: 0x10 1x70}
@@ -535,6 +536,14 @@ tests:
           - exp_labels: {severity: ticket, cluster: home, code: LINK_DOWN}
             exp_annotations:
               summary: One of the networks between the nodes of cluster home has failed
+              description: *health
+      - {eval_time: 11m, alertname: CorralSyncImpaired}
+      - eval_time: 75m
+        alertname: CorralSyncImpaired
+        exp_alerts:
+          - exp_labels: {severity: ticket, cluster: home, code: SYNC_IMPAIRED}
+            exp_annotations:
+              summary: A mount of cluster home must be mounted again for syncfs
               description: *health
       - {eval_time: 11m, alertname: CorralKernelLacksLock}
       - eval_time: 75m

@@ -244,6 +244,7 @@ FAULTS = [
     ("FILESYSTEM_DAMAGED", mounted(damaged_blocks=1), 2, "corral gfs fsck /dev/sdb"),
     ("FILESYSTEM_DAMAGED", mounted(marked_damaged=True), 2, "corral gfs fsck /dev/sdb"),
     ("FILESYSTEM_DAMAGED", mounted(damaged_journal="journal 1: a commit"), 2, "corral gfs fsck /dev/sdb"),
+    ("SYNC_IMPAIRED", mounted(sync_lack="syncfs does nothing there"), 2, "fuser -vm /srv/data"),
     ("KERNEL_LACKS_LOCK", mounted(kernel_lack="the mount cannot open its files by handle"), 2, "uname -r"),
     ("DIRECT_IO_SLOW", mounted(threads_off="it cannot start a thread"), 2, RESTART),
     ("DIRECT_IO_SLOW", mounted(direct_off="there is no memory", in_fstab=True), 2, "mount /srv/data"),

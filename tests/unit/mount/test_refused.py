@@ -11,6 +11,7 @@ from corral.fuse import mount as fusemount
 from corral.fuse.mounting import MountError
 from corral.mount import process
 from corral.mount.options import MountOptions
+from corral.mount.syncing import Syncs
 
 
 @pytest.mark.parametrize(
@@ -24,7 +25,12 @@ def test_a_refused_mount_leaves_in_good_order(tmp_path, monkeypatch, opens, has_
     native = AsyncMock()
     native.open.side_effect = None if opens else ClusterError("refused")
     world = SimpleNamespace(has_failed=has_failed, polling=None)
-    cluster = process.InCluster(SimpleNamespace(may_act=lambda: True), "socket", None)
+    cluster = process.InCluster(
+        SimpleNamespace(may_act=lambda: True, identity=SimpleNamespace(knows_fuseblk=True)), "socket", None
+    )
+    options = MountOptions(read_only=True)
     with pytest.raises(ClusterError, match="refused"):
-        asyncio.run(process._mount(world, native, cluster, "disk", str(tmp_path), MountOptions()))
+        asyncio.run(
+            process._mount(world, native, cluster, "disk", str(tmp_path), options, Syncs(str(tmp_path), options))
+        )
     assert native.close.await_count == leaves

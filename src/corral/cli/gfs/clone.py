@@ -1,6 +1,5 @@
 """The command `corral gfs clone` copies a file by sharing its blocks."""
 
-import os
 from pathlib import Path
 
 import click
@@ -9,7 +8,7 @@ from corral.api.gfs import CLONE_MIN
 from corral.base.errors import ClusterError
 from corral.cli.output import json_option, print_json, print_lines
 from corral.fuse.ioctl import cloning
-from corral.fuse.mounttable import SUBTYPE, mounts
+from corral.fuse.mounttable import LISTING, is_of_corral
 
 
 @click.command()
@@ -28,8 +27,8 @@ def clone(source: Path, name: str, as_json: bool) -> None:
     if not target.parent.is_dir():
         raise ClusterError(f"{target.parent} is no directory; make it first")
     device = source.stat().st_dev
-    if device not in {os.makedev(0, each.device) for each in mounts() if each.type == SUBTYPE}:
-        raise ClusterError(f"{source} is on no filesystem of corral; `findmnt -t {SUBTYPE}` lists them")
+    if not is_of_corral(device):
+        raise ClusterError(f"{source} is on no filesystem of corral; `{LISTING}` lists them")
     if target.parent.stat().st_dev != device:
         raise ClusterError(f"{target} is not on the mount of {source}, so they cannot share blocks; use `cp`")
     size = cloning.clone(source, target)

@@ -156,7 +156,7 @@ def mount(
     for itself. After `corral install-mount-helper`, mount(8), /etc/fstab and systemd can mount it as well."""
     from corral.mount import control as mounts
     from corral.mount import process as mountprocess
-    from corral.mount import remounting, standalone
+    from corral.mount import remounting, standalone, syncing
 
     chosen = parse(options, sloppy=sloppy)
     tell(*(f"warning: {each}. It is read as minutes" for each in ambiguities(options)))
@@ -192,6 +192,8 @@ def mount(
         if not socket:
             for warning in standalone.warnings_in(mounts.log_of(participants, Path(where))):
                 tell(warning)
+        if os.geteuid() != 0 and chosen.syncfs and not (chosen.sync or chosen.read_only):
+            tell(f"warning: {syncing.WITHOUT_ROOT}")
         if chosen.allow_other and _is_private(where):
             tell(f"warning: {ONLY_FOR_OWNER}")
         if not unrecorded and "_netdev" not in ",".join(options).split(","):  # with _netdev, mount(8) records it

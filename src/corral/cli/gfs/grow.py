@@ -12,7 +12,7 @@ from corral.cli.gfs.signals import killed_by_ctrl_c
 from corral.cli.options import Size
 from corral.cli.output import json_option, print_result, tell
 from corral.fuse.ioctl import growing
-from corral.fuse.mounttable import SUBTYPE, is_mounted, mounts
+from corral.fuse.mounttable import is_mounted, mounts
 
 NOTICE_SECONDS = 5
 LASTS = "the grow is under way, and writes about 17,000 blocks for each TiB; `corral explain` shows whether it waits"
@@ -49,7 +49,7 @@ def _mountpoint_of(device: Path) -> Path | None:
     wanted = device.stat()
     for mounted in sorted(mounts(), key=lambda each: each.read_only):
         with suppress(OSError):
-            if mounted.type == SUBTYPE and is_mounted(mounted):
+            if mounted.is_corral and is_mounted(mounted):
                 found = os.stat(mounted.source)
                 if os.path.samestat(found, wanted) or (wanted.st_rdev and found.st_rdev == wanted.st_rdev):
                     return Path(mounted.path)

@@ -7,7 +7,7 @@ from typing import Any, TypeVar
 import click
 
 from corral.base.errors import ClusterError
-from corral.fuse.mounttable import SUBTYPE
+from corral.fuse.mounttable import TYPES
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -40,5 +40,5 @@ def _check_namespace(context: click.Context, _parameter: click.Parameter, namesp
 
 
 def _check_type(_context: click.Context, _parameter: click.Parameter, kind: str | None) -> None:
-    if kind not in (None, "corral", SUBTYPE):
-        raise ClusterError(f"-t {kind}: corral has only the types corral and {SUBTYPE}")
+    if kind not in (None, "corral", *TYPES):
+        raise ClusterError(f"-t {kind}: corral has only the types corral, {' and '.join(TYPES)}")

@@ -16,7 +16,7 @@ from corral.base.time import SECOND
 from corral.cli.gfs.signals import killed_by_ctrl_c
 from corral.cli.output import json_option, print_error, print_json, print_lines, tell, time_left
 from corral.fuse.ioctl import scrubbing, trimming
-from corral.fuse.mounttable import SUBTYPE, mounts
+from corral.fuse.mounttable import LISTING, mounts
 
 FOUND: Final = 4  # fsck has this exit status for damage too.
 DUE_NS: Final = (7 * 24 - 12) * 3600 * SECOND  # The timer runs each night, so a filesystem is due in the seventh.
@@ -62,7 +62,7 @@ def scrub(mountpoint: Path | None, rate: int, restart: bool, due: bool, as_json:
         writable = {
             each.device: each
             for each in reversed(mounts())
-            if each.type == SUBTYPE and each.root == "/" and not each.read_only
+            if each.is_corral and each.root == "/" and not each.read_only
         }
         for each in writable.values():
             try:
@@ -75,8 +75,8 @@ def scrub(mountpoint: Path | None, rate: int, restart: bool, due: bool, as_json:
 
 def _scrub(mountpoint: Path, options: ScrubOptions, *, as_json: bool) -> int:
     """Scrubs one filesystem, and returns the exit status. Raises ClusterError."""
-    if os.path.realpath(mountpoint) not in {each.path for each in mounts() if each.type == SUBTYPE}:
-        raise ClusterError(f"{mountpoint} is no mountpoint of corral; `findmnt -t {SUBTYPE}` lists them")
+    if os.path.realpath(mountpoint) not in {each.path for each in mounts() if each.is_corral}:
+        raise ClusterError(f"{mountpoint} is no mountpoint of corral; `{LISTING}` lists them")
     findings: list[dict[str, Any]] = []
     seen: set[tuple[int, int]] = set()
     notices, progress = _Notices(mountpoint), Progress()

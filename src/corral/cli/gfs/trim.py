@@ -1,6 +1,5 @@
 """The command `corral gfs trim` discards the free blocks of a mounted filesystem."""
 
-import os
 from pathlib import Path
 
 import click
@@ -10,7 +9,7 @@ from corral.cli.gfs.signals import killed_by_ctrl_c
 from corral.cli.options import Size
 from corral.cli.output import json_option, print_result
 from corral.fuse.ioctl import trimming
-from corral.fuse.mounttable import SUBTYPE, mounts
+from corral.fuse.mounttable import LISTING, is_of_corral
 
 
 @click.command()
@@ -24,8 +23,8 @@ def trim(path: Path, minimum: int | None, as_json: bool) -> None:
 
     PATH is the mountpoint or any directory below it. Run it on one node. All nodes go on working."""
     with killed_by_ctrl_c():
-        if path.stat().st_dev not in {os.makedev(0, each.device) for each in mounts() if each.type == SUBTYPE}:
-            raise ClusterError(f"{path} is on no filesystem of corral; `findmnt -t {SUBTYPE}` lists them")
+        if not is_of_corral(path.stat().st_dev):
+            raise ClusterError(f"{path} is on no filesystem of corral; `{LISTING}` lists them")
         discarded = trimming.trim(path, minimum or 0)
     print_result(
         as_json, {"discarded_bytes": discarded}, f"{path}: {discarded >> 20:,} MiB of free space were discarded"

@@ -19,9 +19,9 @@ from corral.cli.target import (
     pass_target,
 )
 from corral.fuse.mounting import is_dead
-from corral.fuse.mounttable import SUBTYPE, mounts
+from corral.fuse.mounttable import mounts
 from corral.ipc.answers import NodeState, plain
-from corral.ipc.condition import MountCondition, MountState, SyncKind, lock_manager_in
+from corral.ipc.condition import MountCondition, MountState, lock_manager_in
 from corral.monitor.health import verdict_of, waiting_lines
 from corral.monitor.ownmounts import waiting_for
 from corral.monitor.snapshot import NotKnown, Snapshot, snapshot_at
@@ -162,17 +162,17 @@ def _print_details(snapshot: Snapshot, mounted: Mounted) -> None:
     rows: list[tuple[str, ...]] = []
     for node, found in mounted.items():
         if found is None:
-            rows.append((names.label(node), "not known", "", "", "", ""))
+            rows.append((names.label(node), "not known", "", "", ""))
         for each in found or ():
             state = f"{each.state} (ro)" if each.read_only and each.served else each.shown_state
             state += " (discard)" if each.served and "discard" in each.options.split(",") else ""
             state += f" ({name})" if (name := lock_manager_in(each.options)) else ""
             state += f" ({each.freeze.state})" if each.freeze else ""
             state += f" (keeps locks of node {', '.join(map(str, each.kept_for))})" if each.kept_for else ""
-            rows.append((names.label(node), state, _space(each), each.mountpoint, each.device, _command_to_sync(each)))
+            rows.append((names.label(node), state, _space(each), each.mountpoint, each.device))
     if any(mounted.values()) or any(group.name.startswith(FILESYSTEM_PREFIX) for group in snapshot.groups):
         print_lines("")
-        print_table("", ("node", "mount", "free", "mountpoint", "device", "command to sync"), rows)
+        print_table("", ("node", "mount", "free", "mountpoint", "device"), rows)
     print_lines(*_deletion_lines(names.label, mounted))
     if waits := wait_lines(snapshot):
         print_lines("", *waits)
@@ -187,14 +187,6 @@ def _deletion_lines(label: Callable[[NodeId], str], mounted: Mounted) -> Iterato
                 yield f"node {label(node)} is still freeing {files} in {each.mountpoint}; up to {most} will become free"
 
 
-def _command_to_sync(mount: MountCondition) -> str:
-    """Returns the command that makes all changes of a mount durable, or "" if that is not known."""
-    commands: dict[str, str] = {
-        SyncKind.ALWAYS: "none is needed", SyncKind.SYNCFS: "sync", SyncKind.FSYNC: f"sync {mount.mountpoint}"
-    }  # fmt: skip
-    return commands.get(mount.sync, "")
-
-
 def _space(mount: MountCondition) -> str:
     if mount.free_bytes is None or mount.size_bytes is None:
         return "-"
@@ -207,7 +199,7 @@ def _from_mount_table(state: NodeState, socket: str) -> tuple[MountCondition, ..
     pids, serving, found = {each.pid for each in state.participants}, servers.servers(), []
     for each in mounts():
         server = serving.get(each.device)
-        if each.type == SUBTYPE and (server is None or server.pid in pids):
+        if each.is_corral and (server is None or server.pid in pids):
             dead = server is None and is_dead(each.path, hidden=True)
             condition = MountState.DEAD if dead else MountState.MOUNTED
             found.append(

@@ -31,6 +31,7 @@ EDGE = 1 << 20  # These bytes at each end of a disk are zero if it is unused.
 CLAIM_TRIES = 10
 FAILED = "\0"  # No command prints this.
 FUSE = "/dev/fuse"
+CORRAL_TYPES = ("fuse.corral", "fuseblk.corral")
 CONFIG = "/etc/corral/cluster.toml"
 CERTIFICATES = "/etc/corral/pki"
 STATE = "/var/lib/corral/cman.store"
@@ -65,9 +66,10 @@ def examine(prefix: str, device: str, mountpoint: str, *programs: str) -> dict[s
     listed = _fstab(mountpoint) if mountpoint else ""
     return identify() | {
         "fuse": os.path.exists(FUSE),
+        "loop": os.path.exists("/dev/loop-control"),
         "installed": _installed(prefix) if prefix else "",
         "mounted": _mounted(mountpoint) if mountpoint else "",
-        "dead": bool(mountpoint) and _mounted(mountpoint) == "fuse.corral" and _is_dead(mountpoint),
+        "dead": bool(mountpoint) and _mounted(mountpoint) in CORRAL_TYPES and _is_dead(mountpoint),
         "fstab": listed,
         "fstab_links": _links(listed) if listed.startswith(MAPPER) else [],
         "hides": _hidden(mountpoint) if mountpoint else "",

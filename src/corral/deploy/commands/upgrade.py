@@ -27,6 +27,7 @@ from corral.deploy.reach.installation import INSTALL_SECONDS
 from corral.deploy.reach.login import LoggedIn
 from corral.deploy.steps import restarting
 from corral.deploy.waiting import Tell, steady_snapshot
+from corral.fuse.syncing.program import LOOP_CONTROL
 from corral.monitor.health import verdict_of
 from corral.monitor.snapshot import Snapshot
 from corral.monitor.status import mounts_in
@@ -130,6 +131,15 @@ sync "$prefix.upgrade/finished"
 """
 IS_FINISHED: Final = f'[ "$({RECORD})" != "$(cat "$prefix.upgrade/finished" || echo none)" ] || echo yes'
 
+# The next mount of a line in /etc/fstab would be refused without a dirty block.
+CAN_SYNC: Final = r"""
+grep -E '^\s*[^#[:space:]]\S*\s+\S+\s+(fuse\.)?corral\s' "$fstab" |
+    grep -qvE '[[:space:],](nosyncfs|sync|ro)([[:space:],]|$)' || exit 0
+if [ ! -e "$control" ]; then
+    echo "there is no $control, which its next mount needs for sync; run modprobe loop, or mount with nosyncfs"
+fi
+"""
+
 # Guests are not protected while their service restarts, so the operator chooses that moment.
 HAS_GUESTS: Final = "if systemctl is-active --quiet 'corral-guests@*'; then echo yes; fi"
 
@@ -210,6 +220,7 @@ class Upgrade:
             targets.setdefault(target.node, target)
         problems = [f"{each.shell.name}: {why}" for each in targets.values() if (why := self._problem(each))]
         problems += filter(None, (lack_of_room(each.shell, each.installed.prefix) for each in targets.values()))
+        problems += filter(None, (lack_of_sync(each.shell) for each in targets.values()))
         if problems:
             raise Troubles([*problems, "Nothing has changed"])
         return list(targets.values()), snapshots[0]
@@ -384,6 +395,12 @@ def lack_of_room(shell: Shell, prefix: str) -> str:
     except Failed as error:
         return str(error)
     return ""
+
+
+def lack_of_sync(shell: Shell, fstab: str = "/etc/fstab", control: str = LOOP_CONTROL) -> str:
+    """Returns why this version would refuse the next mount of a machine, or ""."""
+    lack = _run(shell, CAN_SYNC, fstab=fstab, control=control)
+    return lack and f"{shell.name}: {lack}"
 
 
 def send(shell: Shell, order: switch.Order, package: Path, scratch: Path) -> None:

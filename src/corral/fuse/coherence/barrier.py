@@ -16,6 +16,7 @@ permissions of the root, which can cause the first two of these requests:
     LOOKUP       The kernel has forgotten the file, and the reply is ESTALE.
     REMOVEXATTR  The thread has the lock, and the reply is ENODATA.
     OPEN         The reply is EACCES, or OWN_HANDLE, whose RELEASE does not reach the filesystem either.
+    FSYNC        The kernel has written the pages of the file back, and the reply is a success, as is that to FLUSH.
 
 FUSE-48 An open also checks the permissions of the file. A notification makes the reply to that GETATTR void before it
         is sent, because the kernel's size may have changed since the thread has read it.
@@ -39,10 +40,11 @@ from corral.base.time import SECOND
 from corral.fuse import protocol as p
 from corral.fuse import replies
 from corral.fuse.coherence import sizes
+from corral.fuse.mounttable import device_number
 from corral.fuse.servername import named_as_barrier
 
 _NO_SUCH_ATTRIBUTE: Final = "system.corral-barrier"  # The VFS checks no permission for names of this class.
-_ERRORS: Final = {p.GETXATTR: errno.EAGAIN, p.REMOVEXATTR: errno.ENODATA, p.OPEN: errno.EACCES}
+_ERRORS: Final = {p.GETXATTR: errno.EAGAIN, p.REMOVEXATTR: errno.ENODATA, p.OPEN: errno.EACCES, p.FSYNC: 0, p.FLUSH: 0}
 OWN_HANDLE: Final = (1 << 63) - 1
 _OPENED: Final = replies.open_out(OWN_HANDLE, p.FOPEN_DIRECT_IO | p.FOPEN_KEEP_CACHE | p.FOPEN_NOFLUSH)
 _CLONE_FS: Final = 0x200
@@ -168,7 +170,7 @@ def cached_size(file: int) -> int:
 def _cached_attributes(file: int, device: int) -> Attributes:
     """Returns the kernel's attributes of a file of the mount with this device number, without a request."""
     blksize, nlink, uid, gid, mode, ino, size, blocks, *times, major, minor = _STATX.unpack_from(sizes.statx(file))
-    if (major, minor) != (0, device):
+    if device_number(major, minor) != device:
         raise OSError(errno.EXDEV, "the mount has been detached, moved or covered")
     atime, ctime, mtime = (times[at] * SECOND + times[at + 1] for at in (0, 2, 4))
     return Attributes(ino, mode, nlink, uid, gid, 0, size, blocks, atime, mtime, ctime, blksize)

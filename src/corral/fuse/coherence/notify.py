@@ -166,7 +166,7 @@ class KernelNotifier:
         writers = self._invalidations if offset >= 0 else self._attributes
         return not self._attached or await writers.write(replies.inval_inode(ino, offset, length))
 
-    async def drop_pages(self, nodes: Iterable[int], timeout_s: float) -> bool:
+    async def drop_pages(self, nodes: Iterable[int], timeout_s: float | None) -> bool:
         """Drops the cached pages of these files, in their order. The kernel writes changed pages back before it drops
         them. Returns False if the time was too short."""
         left = iter(nodes)
@@ -200,6 +200,10 @@ class KernelNotifier:
         target = self._target(ino)
         # The close of a file with a FLUSH always waits for the file's lock.
         return target is not None and self.skips_flush and await self._opens.wait_for_copies(target)
+
+    async def write_pages(self, ino: int) -> bool:
+        """Has the kernel write the changed pages of a file back, and keep them. Returns False if it cannot."""
+        return (target := self._target(ino)) is not None and await self._opens.write_pages(target)
 
     def lock_passed(self, ino: int) -> asyncio.Future[None]:
         return self.setattrs.call_ended(ino)

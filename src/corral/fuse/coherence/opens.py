@@ -1,9 +1,10 @@
-"""Opens a file on this mount during its hand-over, for two effects that no notification has.
+"""Opens a file on this mount during its hand-over or a sync, for effects that no notification has.
 
     wait_for_copies   Before Linux 6.16, a direct read first waits for the copies of pages in its range (fuse_direct_io
                       in fs/fuse/file.c). It takes the file's lock only if it finds one. The read has no buffer, so it
                       then ends with EFAULT, and sends no request.
     break_leases      An open breaks the leases that conflict with it before it sends its OPEN, which is refused.
+    write_pages       An fsync writes the changed pages back, and waits for them. An invalidation would drop them too.
 
 barrier.py reaches the file, and answers the requests. No descriptor outlasts the call.
 
@@ -78,6 +79,9 @@ class OwnOpens:
             await self._submit(lambda: found.append(_leased_inodes()))
         return found[-1]
 
+    async def write_pages(self, target: Target) -> bool:
+        return await self.call(target, write_pages, COPIES_S, may_open=True)
+
     async def call(self, target: Target, work: Callable[[int], None], limit_s: float, *, may_open: bool) -> bool:
         """Runs `work` with a descriptor of the kind O_PATH, and returns whether it has ended without an error."""
         if not self._is_possible:
@@ -128,6 +132,14 @@ def break_leases(file: int, *, for_writer: bool) -> None:
     """Begins to break the write leases of a file, and with `for_writer` its read leases too."""
     with suppress(OSError):  # The result is EWOULDBLOCK with a lease, and otherwise the refusal of the OPEN.
         os.close(_reopen(file, _NO_ACCESS | os.O_APPEND if for_writer else os.O_RDONLY))
+
+
+def write_pages(file: int) -> None:
+    opened = _reopen(file, os.O_RDONLY)
+    try:
+        os.fsync(opened)
+    finally:
+        os.close(opened)
 
 
 def _reopen(file: int, flags: int) -> int:

@@ -24,6 +24,7 @@ from corral.fuse import protocol as p
 from corral.fuse import replies
 from corral.fuse.coherence import barrier
 from corral.fuse.mounting import MountError, mount_hidden_file
+from corral.fuse.negotiation import minimal_init
 from corral.real.proc import procfs
 
 PATIENCE_S: Final = 10.0  # This is the time for each step of the kernel.
@@ -75,8 +76,7 @@ def _probe() -> Barriers:
 
 def _try_barriers(device: int, file: int) -> tuple[bool, bool]:
     _wait_for_request(device)
-    agreed = replies.init_out(p.MINOR_OLDEST, flags=0, max_readahead=0, max_background=1, max_write=4096)
-    os.write(device, replies.reply(_receive(device), agreed))
+    os.write(device, replies.reply(_receive(device), minimal_init()))
     calls = [_Call(partial(barrier.pass_lock, file))]
     try:
         _wait_for_request(device)  # The first call has the lock now.

@@ -19,6 +19,7 @@ from contextlib import suppress
 from typing import Final, NamedTuple, TypeAlias, final
 
 from corral.api.gfs import INO_MASK
+from corral.fuse.mounttable import device_number
 
 QUICK_TRIES: Final = 10  # tries without a pause between them
 PAUSE_S: Final = 0.001
@@ -33,11 +34,11 @@ _FORCE_SYNC: Final = 0x2000  # always send a request
 _DONT_SYNC: Final = 0x4000  # never send a request
 _STATX_SIZE: Final = 0x200
 _STATX_LENGTH: Final = 256
-_STATX: Final = struct.Struct("=32xQQ92xI")  # stx_ino, stx_size, stx_dev_minor
+_STATX: Final = struct.Struct("=32xQQ88xII")  # stx_ino, stx_size, stx_dev_major, stx_dev_minor
 
 _libc: Final = ctypes.CDLL(None, use_errno=True)
 
-Place: TypeAlias = tuple[str, int]  # where the filesystem is mounted, and the minor number of its device
+Place: TypeAlias = tuple[str, int]  # where the filesystem is mounted, and the kernel's number of its device
 
 
 class FoundSize(NamedTuple):
@@ -117,7 +118,8 @@ def open_by_handle(directory: int, node: int, generation: int) -> int:
 
 
 def _statx(file: int, sync: int) -> FoundSize:
-    return FoundSize(*_STATX.unpack_from(statx(file, sync)))
+    ino, size, major, minor = _STATX.unpack_from(statx(file, sync))
+    return FoundSize(ino, size, device_number(major, minor))
 
 
 def statx(file: int, sync: int = _DONT_SYNC) -> bytes:

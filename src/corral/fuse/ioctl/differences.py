@@ -19,7 +19,7 @@ from corral.api.differences import ChangedRange, Comparing, DifferenceCursor, Di
 from corral.base.capabilities import Capability
 from corral.base.errors import ClusterError
 from corral.fuse.ioctl.framing import Ioctl, unpack
-from corral.fuse.mounttable import SUBTYPE, mounts
+from corral.fuse.mounttable import LISTING, is_of_corral
 
 TICKET: Final = Ioctl(10, 128)
 PART: Final = Ioctl(11, 16000)
@@ -101,8 +101,8 @@ def _fetch(old: int, new: int, offset: int, attempts: int = ATTEMPTS) -> Differe
     except OSError as error:
         if error.errno in (errno.EACCES, errno.EINTR) and attempts > 1:  # A restart of the mount voids the ticket.
             return _fetch(old, new, offset, attempts - 1)
-        if os.fstat(old).st_dev not in {os.makedev(0, each.device) for each in mounts() if each.type == SUBTYPE}:
-            error.strerror = f"they are on no filesystem of corral; `findmnt -t {SUBTYPE}` lists them"
+        if not is_of_corral(os.fstat(old).st_dev):
+            error.strerror = f"they are on no filesystem of corral; `{LISTING}` lists them"
         elif error.errno == errno.ENOTTY:
             error.strerror = f"{Capability.DIFFERENCES.lacking} serves the mount; run `corral node restart`"
         raise

@@ -5,11 +5,15 @@ import os
 import struct
 import sys
 from collections.abc import Iterable
+from contextlib import suppress
 from typing import Final
 
 from corral.fuse import protocol as p
+from corral.fuse import replies
+from corral.fuse.negotiation import FuseLimits
 from corral.real import syscalls
 
+_REQUEST_MAX: Final = FuseLimits().max_write + (1 << 16)
 _INTERRUPT: Final = struct.Struct("=IIQ24xQ")
 
 
@@ -19,6 +23,17 @@ def write_backlog(requests: Iterable[bytes]) -> int:
     with open(fd, "wb", closefd=False) as file:
         file.writelines(requests)
     return fd
+
+
+def append_pending(connection: int, backlog: int) -> None:
+    """Moves the requests that wait in the kernel to the end of a backlog, and answers a DESTROY among them."""
+    with suppress(OSError):  # No request is left, or the connection has ended.
+        while True:
+            request = os.read(connection, _REQUEST_MAX)
+            if (head := head_of(request))[1] == p.DESTROY:
+                os.write(connection, replies.reply(head[2], b""))
+            else:
+                os.pwrite(backlog, request, os.fstat(backlog).st_size)
 
 
 def read_backlog(fd: int) -> list[bytes]:

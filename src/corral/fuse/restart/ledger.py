@@ -24,11 +24,13 @@ MINOR: Final = 2  # This is the version of the kernel's protocol.
 SERVER: Final = 3  # This is the pid of the process that serves, or has served last.
 FINAL: Final = 4  # If this is not 0, the mount point ends with that process.
 OVERFLOWED: Final = 5  # If this is not 0, a table had no room for a row.
-SYNCFS: Final = 7  # If this is not 0, the kernel sends SYNCFS.
 _LENGTHS: Final = 8  # From here on, each table has the number of its rows that were ever used.
 LOST_AT: Final = 32  # This is the time of the last failure that has lost changes, in seconds since 1970.
 LOST_FILES: Final = 33  # So many files have lost changes in that failure.
 NEW_FROM: Final = 34  # If this is not 0, files of this generation or a higher one are newer than all detours.
+SENDS_SYNCFS: Final = 35  # If this is not 0, INIT has agreed on HAS_SYNCFS.
+UNREPORTED: Final = 36  # If this is not 0, no write of the dirty block has reported the last loss.
+OWES_SYNCFS: Final = 37  # If this is not 0, syncfs(2) must hold, by a commit of each change if there is no other way.
 
 STAMP: Final = 16  # A request begins with so many bytes, of which the last eight are its number.
 STAMPS: Final = 256  # The session has the first, each slot of the direct loop one, and the direct threads the last.

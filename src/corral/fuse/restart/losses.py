@@ -18,7 +18,18 @@ from collections.abc import Iterable
 from typing import Final
 
 from corral.api.gfs import INO_MASK, O_DIRECT, ROOT
-from corral.fuse.restart.ledger import CLOSED, DEAD, DETOUR, LOST_AT, LOST_FILES, NEW_FROM, REPORTED, RETIRED, Ledger
+from corral.fuse.restart.ledger import (
+    CLOSED,
+    DEAD,
+    DETOUR,
+    LOST_AT,
+    LOST_FILES,
+    NEW_FROM,
+    REPORTED,
+    RETIRED,
+    UNREPORTED,
+    Ledger,
+)
 from corral.real.proc.procfs import name_of
 from corral.real.proc.tree import process_of, read_process
 
@@ -38,7 +49,7 @@ def changed_files(ledger: Ledger) -> set[int]:
 
 
 def count_loss(ledger: Ledger, files: int, now: int) -> None:
-    ledger.words[LOST_FILES], ledger.words[LOST_AT] = files, now
+    ledger.words[LOST_FILES], ledger.words[LOST_AT], ledger.words[UNREPORTED] = files, now, 1
 
 
 def last_loss(ledger: Ledger) -> tuple[int, int]:

@@ -53,7 +53,7 @@ class StandIn:
         self._signalled.is_frozen = lambda _unique: True  # No request has begun.
         self.root_stats: Final = RootStats(self._loop, self._held.__contains__, self._answer_instead)
         self.is_serving = False
-        self.has_losses = False  # A program may have lost data or a lock.
+        self.has_losses = True  # A program may have lost data or a lock. `begin` finds that out.
 
     async def begin(self, passed: list[bytes], *, has_crashed: bool) -> None:
         """Returns when the kernel has dropped its caches. `passed` has the requests of a restart that has failed."""

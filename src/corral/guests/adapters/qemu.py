@@ -9,6 +9,7 @@ import ctypes
 import errno
 import fcntl
 import os
+import re
 import signal
 import struct
 import time
@@ -18,6 +19,7 @@ from pathlib import Path
 from typing import Final, final
 
 from corral.guests.adapters.threads import Threads
+from corral.guests.hook import CORRAL_MOUNT
 
 QEMU_STATE: Final = Path("/run/libvirt/qemu")
 FLOCK: Final = struct.Struct("hhqqi4x")
@@ -85,7 +87,7 @@ def _open_files(pid: int) -> Iterator[tuple[str, str]]:
     """Yields the link in /proc and the device number of each file that a process has open on a mount of corral. A file
     whose mount is missing from the mount table of the process is yielded too, with "" as its device."""
     lines = Path(f"/proc/{pid}/mountinfo").read_text(errors="replace").split("\n")
-    devices = {line.split()[0]: line.split()[2] if " - fuse.corral " in line else None for line in lines if line}
+    devices = {line.split()[0]: line.split()[2] if re.search(CORRAL_MOUNT, line) else None for line in lines if line}
     for descriptor in os.listdir(f"/proc/{pid}/fd"):
         with suppress(FileNotFoundError):
             facts = Path(f"/proc/{pid}/fdinfo/{descriptor}").read_text(errors="replace")

@@ -12,7 +12,7 @@ from typing import Final
 from corral.api.cman import FILESYSTEM_PREFIX
 from corral.base.errors import ClusterError
 from corral.fuse.mounting import PROBE_S
-from corral.fuse.mounttable import SUBTYPE, MountEntry, mounts
+from corral.fuse.mounttable import MountEntry, mounts, number_of
 from corral.monitor.explain.choice import Target
 from corral.monitor.explain.facts import WaitFacts
 from corral.mount import servers
@@ -42,7 +42,7 @@ def find_target(text: str | None, facts: WaitFacts) -> Target:
     for node in nodes:
         if text == (node.name or f"node {node.id}"):
             return Target(text, node=node.id, lock=os.fsencode(text))
-    ours = [mounted for mounted in mounts() if mounted.type == SUBTYPE]
+    ours = [mounted for mounted in mounts() if mounted.is_corral]
     path = os.path.abspath(text)
     above = [mounted for mounted in ours if Path(path).is_relative_to(mounted.path)]
     if above and servers.waiting_at(above[-1]) is not None:
@@ -59,7 +59,7 @@ def find_target(text: str | None, facts: WaitFacts) -> Target:
         return target._replace(lock=os.fsencode(text), prober=found)
     device, inode = found
     for mounted in (*above[::-1], *ours):
-        if (0, mounted.device) == (os.major(device), os.minor(device)):
+        if mounted.device == number_of(device):
             return _file(text, path, mounted, facts)._replace(inode=inode)
     raise ClusterError(f"{text} is not on a filesystem that corral mounts; name a lock, a pid or a node")
 

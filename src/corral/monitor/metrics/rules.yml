@@ -386,6 +386,14 @@ groups:
           summary: A process of cluster {{ $labels.cluster }} listens outside the configured ports
           description: "`corral health` on any member has the cause and the next step."
 
+      - alert: CorralSyncImpaired
+        expr: cluster:corral_health_check:max{code="SYNC_IMPAIRED"} > 0
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: A mount of cluster {{ $labels.cluster }} must be mounted again for syncfs
+          description: "`corral health` on any member has the cause and the next step."
+
       - alert: CorralKernelLacksLock
         expr: cluster:corral_health_check:max{code="KERNEL_LACKS_LOCK"} > 0
         for: 10m

@@ -5,7 +5,7 @@ import pytest
 from corral.api.gfs import FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, FLAG_NODUMP, O_DIRECT, O_RDONLY, ROOT
 from corral.base.time import MILLISECOND, SECOND
 from corral.gfs import filesystem
-from corral.gfs.cache.grants import BlockRange, Grants
+from corral.gfs.cache.grants import BlockRange, Grant, Grants
 from corral.gfs.disk.format import BLOCK
 from corral.gfs.filelocks.filelocks import FileLocks
 from corral.gfs.ops.files import FileOperations
@@ -44,6 +44,35 @@ def test_syncfs_covers_all_files():
 @caught_by("GFS-88", test_fsync_of_the_root_covers_files_in_other_directories)
 def test_plant_the_root_is_synced_alone(patch):
     patch.setattr(Volume, "sync", lambda volume: volume.sync_inode(volume.inodes.known(ROOT), data_only=False))
+
+
+def test_a_running_mount_can_begin_to_commit_each_change():
+    m = Mounted()
+    m.write("image", bytes(4 * BLOCK))
+    _, handle = m.open("image", O_RDWR | O_DIRECT)
+    m.put(handle, 0, bytes(BLOCK))
+    m.fs.commit_each_change()
+    assert not m.volume.grants.by_handle[handle].admit(BlockRange(), 0, BLOCK, True), "FUSE-56"
+    m.mkdir("d")
+    m.write("d/f", CONTENT)
+    m.crash()
+    assert m.read("d/f") == CONTENT, "FUSE-56"
+
+
+@caught_by("FUSE-56", test_a_running_mount_can_begin_to_commit_each_change)
+def test_plant_grants_outlast_the_change_to_commits(patch):
+    patch.setattr(Grant, "stop_writes", lambda _grant: None)
+
+
+def test_only_files_whose_pages_a_mapping_can_have_changed_count_as_mapped():
+    m = Mounted()
+    for name in ("read", "image", "database"):
+        m.write(name, CONTENT)
+    m.open("read", O_RDONLY)
+    _, handle = m.open("image", O_RDWR | O_DIRECT)
+    m.put(handle, 0, bytes(BLOCK))
+    database, _ = m.open("database", O_RDWR)
+    assert m.fs.durability.mapped() == [database]
 
 
 def needs_the_disk(m):

@@ -1,0 +1,36 @@
+"""Has the kernel write back the pages that programs have changed through mappings, for a sync of the whole mount.
+
+  FUSE-55  A sync of the whole mount covers each store into a shared mapping that came before it.
+
+The kernel does not wait for these pages in sync(2), syncfs(2) or an fsync of the root directory. It does so in an fsync
+of their file, which drops no page. So a thread makes that call. If it cannot open the file, the pages are dropped.
+"""
+
+import asyncio
+from collections.abc import Callable
+from typing import Final, final
+
+from corral.fuse.session import Session
+
+
+@final
+class MappedPages:
+    """`files()` returns the node ids of the files that may have changed pages. While `turn` is held, this process has
+    none of them open."""
+
+    def __init__(self, session: Session, files: Callable[[], list[int]]) -> None:
+        self.turn: Final = asyncio.Lock()
+        self._session: Final = session
+        self._files: Final = files
+
+    async def write_back(self) -> None:
+        """Returns when the filesystem has the pages. Without such files it does not suspend."""
+        if self._files():
+            await asyncio.shield(self._write_back())  # A cancellation would not stop the threads.
+
+    async def _write_back(self) -> None:
+        async with self.turn:
+            files = self._files()
+            written = await asyncio.gather(*map(self._session.notifier.write_pages, files))
+            if left := [file for file, is_written in zip(files, written, strict=True) if not is_written]:
+                await self._session.write_back(left)

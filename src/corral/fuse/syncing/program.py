@@ -1,0 +1,239 @@
+"""The two processes of a dirty block (docs/internals/design/fuse/sync.md).
+
+    python -I -S program.py MOUNTPOINT CONNECTION FILE CHANNEL
+
+The *server* answers the FUSE connection of a hidden file with one page. The *holder* has a loop device on that file
+open, and keeps the page of the device dirty. So each sync(2) of the host sends a WRITE to the server, and waits for the
+reply. The holder prints the number of the device and both pids, or the reason why there is no device.
+
+  FUSE-53  A WRITE of the dirty block succeeds only after the page is dirty again, and the mount has then confirmed a
+           commit or its orderly end.
+  FUSE-54  The server never has the loop device open, and the holder never has the connection.
+
+The last user of a device writes its dirty page. Without FUSE-54, a killed process could wait there for itself, and
+every sync(2) of the host would wait behind it. Each mount has these two processes, so they import nothing of
+corral, which would double their memory.
+"""
+
+import errno
+import fcntl
+import mmap
+import os
+import select
+import signal
+import stat
+import struct
+import sys
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final, final
+
+SERVER_NAME: Final = "corral-sync"
+HOLDER_NAME: Final = "corral-loop"
+LOOP_CONTROL: Final = "/dev/loop-control"
+SIZE: Final = mmap.PAGESIZE
+
+QUESTION: Final = struct.Struct("=Q")  # The server asks for a commit with the number of its round.
+ANSWER: Final = struct.Struct("=QI")  # The mount answers with that number, and with 0 or an errno.
+ENDED: Final = 0  # With this number, the mount reports that it has ended with all changes on the disk.
+REPEAT_S: Final = 0.05  # A question is repeated, because the process that has read it may have ended.
+LINGER_S: Final = 2.0  # For so long after ENDED, the server answers the writes of the unmount.
+ATTACH_TRIES: Final = 100  # Other programs may take each free device first.
+
+_LOOP_SET_FD: Final = 0x4C00
+_LOOP_SET_STATUS64: Final = 0x4C04
+_LOOP_CONFIGURE: Final = 0x4C0A  # Linux has it since 5.8.
+_LOOP_CTL_GET_FREE: Final = 0x4C82
+_LO_FLAGS_AUTOCLEAR: Final = 4
+_LOOP_INFO: Final = struct.Struct("=52xI63s113x")  # These are lo_flags and lo_file_name of struct loop_info64.
+_LOOP_CONFIG: Final = struct.Struct("=II232s64x")  # These are fd, block_size and info of struct loop_config.
+
+# These are the parts of <linux/fuse.h> that one file with a fixed content needs.
+_FORGET: Final = 2
+_GETATTR: Final = 3
+_OPEN: Final = 14
+_READ: Final = 15
+_WRITE: Final = 16
+_RELEASE: Final = 18
+_INTERRUPT: Final = 36
+_BATCH_FORGET: Final = 42
+_FOPEN_DIRECT_IO: Final = 1
+_IN_HEADER: Final = struct.Struct("=4xIQ24x")  # These are opcode and unique.
+_READ_IN: Final = struct.Struct("=8xQI20x")  # These are offset and size. A write begins in the same way.
+_OUT_HEADER: Final = struct.Struct("=IiQ")
+_ATTR_OUT: Final = struct.Struct("=Q8xQQ44xII20x")  # These are attr_valid, ino, size, mode and nlink.
+_OPEN_OUT: Final = struct.Struct("=8xI4x")
+_WRITE_OUT: Final = struct.Struct("=I4x")
+_FIXED_REPLIES: Final = {
+    _GETATTR: _ATTR_OUT.pack(1 << 30, 1, SIZE, stat.S_IFREG, 1),
+    _OPEN: _OPEN_OUT.pack(_FOPEN_DIRECT_IO),
+    _RELEASE: b"",
+}
+_BUFFER: Final = SIZE + (1 << 16)
+
+
+@final
+class Server:
+    """Answers the writes in rounds. A round has the holder dirty the page, and then asks the mount for a commit. Writes
+    that arrive meanwhile wait for the next round. Without a holder no round ends, until the mount ends the block."""
+
+    def __init__(self, connection: int, channel: int, to_holder: int, from_holder: int) -> None:
+        self._connection: Final = connection
+        self._channel: Final = channel
+        self._to_holder: Final = to_holder
+        self._from_holder: Final = from_holder
+        self._readers: Final[dict[int, Callable[[], None]]] = {
+            connection: self._request, channel: self._answer, from_holder: self._dirtied,
+        }  # fmt: skip
+        self._next: list[tuple[int, int]] = []  # These two have the number and the size of each write that waits.
+        self._round: list[tuple[int, int]] = []
+        self._number = ENDED
+        self._is_asking = False
+        self._ends_at = 0.0
+
+    def run(self) -> None:
+        """Returns when the block has ended. The end of this process then fails all writes that are left."""
+        while self._connection in self._readers and not 0 < self._ends_at < time.monotonic():
+            timeout = REPEAT_S if self._is_asking or self._ends_at else None
+            ready, _, _ = select.select(list(self._readers), [], [], timeout)
+            for fd in ready:
+                if fd in self._readers:
+                    self._readers[fd]()
+            if self._ends_at:
+                self._finish(self._round + self._next, 0)
+                self._next = []
+            elif self._is_asking and not ready:
+                self._ask()
+            elif self._next and not self._round:
+                self._round, self._next = self._next, []
+                with suppress(BrokenPipeError):
+                    os.write(self._to_holder, b"!")
+
+    def _request(self) -> None:
+        try:
+            request = os.read(self._connection, _BUFFER)
+        except (BlockingIOError, FileNotFoundError):  # Its caller has been killed.
+            return
+        except OSError:  # The loop device has released the file.
+            del self._readers[self._connection]
+            return
+        opcode, unique = _IN_HEADER.unpack_from(request)
+        if opcode in (_READ, _WRITE):
+            offset, size = _READ_IN.unpack_from(request, _IN_HEADER.size)
+            if opcode == _WRITE:
+                self._next.append((unique, size))
+            else:
+                self._reply(unique, 0, bytes(SIZE)[offset : offset + size])
+        elif opcode in _FIXED_REPLIES:
+            self._reply(unique, 0, _FIXED_REPLIES[opcode])
+        elif opcode not in (_FORGET, _BATCH_FORGET, _INTERRUPT):
+            self._reply(unique, errno.ENOSYS, b"")
+
+    def _dirtied(self) -> None:
+        if not os.read(self._from_holder, 1):
+            del self._readers[self._from_holder]
+        elif not self._ends_at:
+            self._number, self._is_asking = self._number + 1, True
+            self._ask()
+
+    def _ask(self) -> None:
+        with suppress(OSError):  # The queue is full of this question, or `_answer` finds the end.
+            os.write(self._channel, QUESTION.pack(self._number))
+
+    def _answer(self) -> None:
+        try:
+            answer = os.read(self._channel, ANSWER.size)
+        except ConnectionResetError:  # Questions were left unread. The next call returns the last answers.
+            return
+        if not answer:
+            self._readers.clear()
+            return
+        number, error = ANSWER.unpack(answer)
+        if number == ENDED:
+            self._ends_at = time.monotonic() + LINGER_S
+            del self._readers[self._channel]
+            os.close(self._to_holder)
+        elif self._is_asking and number == self._number:
+            self._finish(self._round, error)
+
+    def _finish(self, writes: list[tuple[int, int]], error: int) -> None:
+        for unique, size in writes:
+            self._reply(unique, error, b"" if error else _WRITE_OUT.pack(size))
+        self._round, self._is_asking = [], False
+
+    def _reply(self, unique: int, error: int, payload: bytes) -> None:
+        with suppress(OSError):  # Its caller has been killed, or the connection has ended.
+            os.write(self._connection, _OUT_HEADER.pack(_OUT_HEADER.size + len(payload), -error, unique) + payload)
+
+
+def attach(file: int, mountpoint: str) -> int:
+    """Returns a descriptor of a new loop device on a file. The device vanishes with its last user. Raises OSError."""
+    info = _LOOP_INFO.pack(_LO_FLAGS_AUTOCLEAR, b"sync of " + os.fsencode(mountpoint))
+    with open(LOOP_CONTROL, "rb") as control, open(f"/proc/self/fd/{file}", "r+b", buffering=0) as backing:
+        for _ in range(ATTACH_TRIES):
+            device = os.open(f"/dev/loop{fcntl.ioctl(control, _LOOP_CTL_GET_FREE)}", os.O_RDWR)
+            try:
+                _configure(device, backing.fileno(), info)
+            except OSError as error:
+                os.close(device)
+                if error.errno != errno.EBUSY:
+                    raise
+            else:
+                return device
+    raise OSError(errno.EBUSY, "other programs take each free loop device")
+
+
+def _configure(device: int, backing: int, info: bytes) -> None:
+    """With a sector of one page, no program can change the size of the blocks, which would drop the dirty page."""
+    try:
+        fcntl.ioctl(device, _LOOP_CONFIGURE, _LOOP_CONFIG.pack(backing, SIZE, info))
+    except OSError as error:
+        if error.errno != errno.EINVAL:
+            raise
+        fcntl.ioctl(device, _LOOP_SET_FD, backing)
+        fcntl.ioctl(device, _LOOP_SET_STATUS64, info)
+
+
+def hold(file: int, mountpoint: str, server: int, from_server: int, to_server: int) -> None:
+    try:
+        device = attach(file, mountpoint)
+        os.pwrite(device, bytes(SIZE), 0)
+    except OSError as error:
+        os.write(1, os.fsencode(f"{error.filename or 'the loop device'}: {error.strerror}"))
+        return
+    os.write(1, b"%d %d %d" % (os.fstat(device).st_rdev, server, os.getpid()))
+    os.close(1)
+    os.close(file)
+    with suppress(BrokenPipeError):
+        while os.read(from_server, 1):
+            os.pwrite(device, bytes(SIZE), 0)
+            os.write(to_server, b"!")
+
+
+def _fork(name: str, unused: tuple[int, ...], body: Callable[[], None]) -> int:
+    if pid := os.fork():
+        return pid
+    for fd in unused:
+        os.close(fd)
+    with open("/proc/self/comm", "w") as comm:
+        comm.write(name)
+    body()
+    sys.exit()
+
+
+def main() -> None:
+    """Both processes ignore the signals of a shutdown, because the mount still commits then. They end with it."""
+    mountpoint, (connection, file, channel) = sys.argv[1], map(int, sys.argv[2:])
+    for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
+        signal.signal(number, signal.SIG_IGN)
+    (from_server, to_holder), (from_holder, to_server) = os.pipe(), os.pipe()
+    of_server, of_holder = (connection, channel, to_holder, from_holder), (file, from_server, to_server)
+    server = _fork(SERVER_NAME, (1, *of_holder), Server(*of_server).run)
+    for fd in of_server:  # FUSE-54
+        os.close(fd)
+    _fork(HOLDER_NAME, (), lambda: hold(file, mountpoint, server, from_server, to_server))
+
+
+if __name__ == "__main__":
+    main()
