@@ -68,6 +68,7 @@ FAULTS: Final[dict[str, Fault]] = {
 }
 STORIES: Final = {
     "power-lost": stories.power_lost,
+    "synced": stories.power_lost_after_sync,
     "cut-off": stories.node_cut_off,
     "node-frozen": stories.node_frozen,
     "network-down": stories.network_down,
@@ -123,7 +124,7 @@ PLAN: Final = {
         "former-keys all-power-lost frozen-600",
     ),
     TWO: (
-        "rebooted snapshot grow power-lost node-frozen last-alone cut-while-frozen cut-without-keys cuts "
+        "rebooted snapshot grow power-lost synced node-frozen last-alone cut-while-frozen cut-without-keys cuts "
         "direct-killed-slow direct-killed-no-paths direct-paths-lost",
         "paths-lost frozen-30 frozen-90 keys-lost all-power-lost",
         "",

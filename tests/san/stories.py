@@ -32,6 +32,25 @@ def power_lost(stage: Stage) -> None:
     stage.rig.power_on(victim)
 
 
+def power_lost_after_sync(stage: Stage) -> None:
+    """One host calls a plain sync, and later another one syncfs. Each loses its power in the next instant."""
+    rig = stage.rig
+    for call, victim, other in (("sync", 2, 1), ("syncfs", 1, 2)):
+        source, report = rig.directory / f"{victim}/{call}", rig.directory / f"{victim}/{call}.log"
+        source.mkdir()
+        for size in (1, 4097, 100_000, 1_500_000):
+            (source / str(size)).write_bytes(random.randbytes(size))
+        report.touch()
+        stage.may_fail(victim)
+        copies, inside = f"{PLACE}/n{victim}/{call}", f"/rig/{victim}/{call}"
+        rig.run(victim, f"systemd-run python3 /etc/rig/syncer.py {call} {inside} {copies} {inside}.log")
+        assert wait_for(f"the {call}", report.read_text, pause=0.05) == "synced"
+        rig.power_off(victim)
+        rig.run(other, f"for way in cp tar mapped; do diff -r {inside} {copies}/$way; done")
+        rig.power_on(victim)
+        stage.recover()
+
+
 def node_cut_off(stage: Stage) -> None:
     """It comes back with its filesystem, and its machine keeps running."""
     stage.may_fail(VICTIM)

@@ -15,7 +15,14 @@ from tests.support.san.rig import ROOT, missing, wait_for
 
 # Each list runs in one process, in this order. The setup of a rig takes as long as five scenarios.
 CHOSEN = {
-    "first": ("two/rebooted", "two/direct-killed-slow", "two/cuts", "two/paths-lost/alone", "two/frozen-30/alone"),
+    "first": (
+        "two/rebooted",
+        "two/synced",
+        "two/direct-killed-slow",
+        "two/cuts",
+        "two/paths-lost/alone",
+        "two/frozen-30/alone",
+    ),
     "second": (
         "platforms/coherence",
         "platforms/snapshot",
