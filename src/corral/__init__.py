@@ -42,6 +42,7 @@ if TYPE_CHECKING:
     from corral.fuse.ioctl.cloning import Clone, exclusive_bytes
     from corral.fuse.ioctl.differences import changed_ranges, unshared_bytes
     from corral.node.node import Node
+    from corral.real.permissions import Permissions
     from corral.real.watchdog import open_watchdog
 
 __version__ = VERSION
@@ -88,6 +89,7 @@ __all__ = [
     "Peer",
     "PeerJoined",
     "PeerLeft",
+    "Permissions",
     "Port",
     "PortMessage",
     "ProgramStatus",
@@ -127,6 +129,7 @@ _LOADED_LATER: Final = {
     "fuse.ioctl.cloning": ("Clone", "exclusive_bytes"),
     "fuse.ioctl.differences": ("changed_ranges", "unshared_bytes"),
     "node.node": ("Node",),
+    "real.permissions": ("Permissions",),
     "real.watchdog": ("open_watchdog",),
     "recipes": (),
     "sync": (),

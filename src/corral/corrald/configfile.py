@@ -15,6 +15,7 @@ from corral.base.limits import FILE_MAX
 from corral.base.timeouts import within
 from corral.node.membership.configfile import FilePlan
 from corral.real.atomic import sync_directory, write_beside
+from corral.real.permissions import Permissions
 from corral.real.workers import Workers
 
 ATTEMPTS: Final = 50
@@ -52,7 +53,7 @@ class RealConfigFile:
     def _replace(self, target: str, old: bytes | None, new: bytes, plan: FilePlan) -> bool:
         """Returns False if another writer came between. The lock is for the other nodes of `corral up`. It covers only
         the comparison and the renaming, because such a node may be paused at any time."""
-        like = None if old is None else os.stat(target)
+        like = None if old is None else Permissions.of(target)
         prepared = {target: _prepare(target, new, like, secret=plan.secret)}
         try:
             if plan.keep and old is not None:
@@ -88,10 +89,9 @@ def _read(path: str) -> bytes | None:
     return data
 
 
-def _prepare(path: str, data: bytes, like: os.stat_result | None, *, secret: bool) -> str:
-    """Writes a durable file beside `path`, with the owner and the mode of `like`. Without `like`, only corrald's user
-    may read it. With `secret`, users other than its owner and its group lose their rights."""
+def _prepare(path: str, data: bytes, like: Permissions | None, *, secret: bool) -> str:
+    """Writes a durable file beside `path`, with the owner and the permissions of `like`. Without `like`, only
+    corrald's user may read it. With `secret`, only its owner, its group and the entries of its ACL keep rights."""
     if like is None:
         return str(write_beside(Path(path), data, 0o600, None))
-    mode = stat.S_IMODE(like.st_mode) & ~(stat.S_IRWXO if secret else 0)
-    return str(write_beside(Path(path), data, mode, (like.st_uid, like.st_gid)))
+    return str(write_beside(Path(path), data, like.limited(0o770 if secret else 0o777), (like.uid, like.gid)))

@@ -128,7 +128,7 @@ my sub clone_by_request {
     return 0 if !$COPY_FILE_RANGE || !ioctl($writer, $MARK, 0);
     syscall($COPY_FILE_RANGE, fileno($reader), 0, fileno($writer), 0, 1, 0) >= 0 || $!{EPROTO} or die "$!\n";
     return 0 if (ioctl($writer, $MARK, 0) // 0) != 1;
-    return chmod(0640, $writer) && $writer->sync && close($writer) || die "$!\n";
+    return $writer->sync && close($writer) || die "$!\n";
 }
 
 # The command also clones on a mount without Capability.WHOLE_CLONES, or names the reason why it cannot.
@@ -139,10 +139,11 @@ my sub clone_by_command {
     unlink $new;
     eval { run_command([$CORRAL, qw(gfs clone --), $source, $new], %readers); 1 }
         or die $errors =~ s/\A.* cannot be cloned to \Q$new\E: //r || $@;
-    return chmod(0640, $new) || die "$!\n";
+    return chmod(0600, $new) || die "$!\n";
 }
 
-# Makes the durable clone "$name.new", and returns that path. An error leaves no such file.
+# Makes the durable clone "$name.new", and returns that path. An error leaves no such file. Proxmox opens images
+# as root, so the clones and their directories are closed to all others, whatever the source allows (ACCESS-8).
 my sub clone_beside {
     my ($source, $name) = @_;
     unlink(my $new = "$name.new");
@@ -192,7 +193,7 @@ sub volume_snapshot {
     return $class->SUPER::volume_snapshot($scfg, $storeid, $volname, $snap) if !is_raw($class, $volname);
     my ($image, $snapshot) = map { scalar $class->filesystem_path($scfg, $volname, $_) } undef, $snap;
     die "the snapshot '$snap' of $volname exists\n" if -e $snapshot;
-    make_path(dirname($snapshot));
+    make_path(dirname($snapshot), { mode => 0700 });
     return if eval { clone_file($image, $snapshot) };
     rmdir dirname($snapshot);
     die $@;
@@ -276,7 +277,7 @@ sub clone_image {
     return $class->SUPER::clone_image($scfg, $storeid, $volname, $vmid, $snap) if !is_raw($class, $volname);
     my $clone = "$vmid/" . $class->find_free_diskname($storeid, $scfg, $vmid, 'raw', 1);
     my $target = $class->filesystem_path($scfg, $clone);
-    make_path(dirname($target));
+    make_path(dirname($target), { mode => 0700 });
     clone_file(scalar $class->filesystem_path($scfg, $volname, $snap || undef), $target);
     return $clone;
 }

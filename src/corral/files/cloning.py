@@ -15,18 +15,21 @@ from corral.files.tree import Path, Tree, naming
 
 async def clone(tree: Tree, source: Path, target: Path) -> None:
     filesystem = tree.access.filesystem
-    async with tree.access.gate.request(), _opened(tree, source, os.O_RDONLY, 0) as reader:
-        found, _ = await filesystem.getattr(reader.ino, reader.handle)
-        async with _opened(tree, target, os.O_WRONLY | os.O_CREAT | os.O_EXCL, found.mode & 0o777) as writer:
-            try:
-                with naming(source, target):
-                    if not isinstance(filesystem, WholeCloning):
-                        raise OSError(EOPNOTSUPP, "this filesystem cannot share blocks")
-                    await filesystem.clone_whole(reader.handle, writer.handle, kill_suidgid=True)
-            except BaseException:
-                with suppress(OSError, ClusterError):
-                    await tree.unlink(target)
-                raise
+    async with (
+        tree.access.gate.request(),
+        _opened(tree, source, os.O_RDONLY, 0) as reader,
+        _opened(tree, target, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600) as writer,
+    ):
+        try:
+            with naming(source, target):
+                if not isinstance(filesystem, WholeCloning):
+                    raise OSError(EOPNOTSUPP, "this filesystem cannot share blocks")
+                await filesystem.clone_whole(reader.handle, writer.handle, kill_suidgid=True)
+                await tree.give_to(writer.ino, await tree.permissions_of(reader.ino))
+        except BaseException:
+            with suppress(OSError, ClusterError):
+                await tree.unlink(target)
+            raise
 
 
 @final

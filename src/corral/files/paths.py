@@ -26,6 +26,7 @@ from corral.files.handle import Handle, OpenInode, from_zero
 from corral.files.modes import PERMISSIONS, Form, form
 from corral.files.tracing import traced
 from corral.files.tree import Listed, Path, Tree, naming
+from corral.real.permissions import Permissions
 
 if TYPE_CHECKING:
     from _typeshed import OpenBinaryMode, OpenTextMode
@@ -163,6 +164,14 @@ class Files:
 
     async def chmod(self, path: Path, mode: int) -> None:
         await self._change(path, Changes(mode=index(mode)))
+
+    async def permissions(self, path: Path) -> Permissions:
+        """Returns the owner, the group, the mode and the ACL."""
+        return await self._reading(lambda tree: tree.permissions(path))
+
+    async def give_permissions(self, path: Path, permissions: Permissions) -> None:
+        """Gives a copy the permissions of its source, as `Permissions.give` does. Create it with the mode 600."""
+        await self._changing(lambda tree: tree.give(path, permissions))
 
     async def chown(self, path: Path, uid: int, gid: int) -> None:
         """-1 keeps the owner or group, as in `os`."""

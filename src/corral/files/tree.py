@@ -3,7 +3,7 @@
 import os
 from collections import deque
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, suppress
 from errno import EEXIST, EINVAL, EIO, EISDIR, ELOOP, ENAMETOOLONG, ENODATA, ENOENT, EOPNOTSUPP
 from operator import index
 from stat import S_ISDIR, S_ISLNK
@@ -13,6 +13,8 @@ from corral.api.gfs import ROOT, Attributes, Changes, ExtendedAttributes, Filesy
 from corral.base.limits import PATH_MAX
 from corral.files.access import Access
 from corral.files.handle import OpenInode
+from corral.gfs.disk.acl import ACCESS
+from corral.real.permissions import Permissions
 
 LINKS_MAX: Final = 40  # symbolic links followed for one path, as in Linux
 CREATE_TRIES: Final = 100  # other nodes may create and remove a name between two attempts
@@ -179,6 +181,35 @@ class Tree:
     async def change(self, path: Path, changes: Changes, *, follow: bool = True) -> None:
         async with self._at(path, follow=follow) as ino:
             await self._filesystem.setattr(ino, changes, None, self._caller)
+
+    async def permissions(self, path: Path) -> Permissions:
+        async with self._at(path) as ino:
+            return await self.permissions_of(ino)
+
+    async def permissions_of(self, ino: int) -> Permissions:
+        filesystem = self._filesystem
+        found, _ = await filesystem.getattr(ino, None)
+        acl = await filesystem.getxattr(ino, ACCESS) if isinstance(filesystem, ExtendedAttributes) else None
+        return Permissions.parse(found.uid, found.gid, found.mode, acl)
+
+    async def give(self, path: Path, permissions: Permissions) -> None:
+        async with self._at(path) as ino:
+            await self.give_to(ino, permissions)
+
+    async def give_to(self, target: int, permissions: Permissions) -> None:
+        """Takes the steps of `Permissions.give` for an inode."""
+        filesystem, caller = self._filesystem, self._caller
+        new, _ = await filesystem.getattr(target, None)
+        gid = new.gid
+        if permissions.needs_group(new.uid, gid):
+            with suppress(OSError):  # The quota of that group may be full.
+                await filesystem.setattr(target, Changes(gid=permissions.gid), None, caller)
+                gid = permissions.gid
+        copy = permissions.for_copy(new.uid, gid)
+        if isinstance(filesystem, ExtendedAttributes):
+            await filesystem.setxattr(target, ACCESS, copy.acl, 0, caller)
+        else:
+            await filesystem.setattr(target, Changes(mode=copy.mode), None, caller)
 
     # -- extended attributes
 

@@ -8,7 +8,7 @@ Paths begin at the root of the filesystem. Nothing is cached here, because other
 import io
 import os
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, suppress
 from datetime import UTC, datetime
 from errno import EINVAL, EISDIR
@@ -18,11 +18,12 @@ from typing import Any, Final, final
 from uuid import uuid4
 
 from fsspec.spec import AbstractFileSystem
-from fsspec.utils import stringify_path
+from fsspec.utils import isfilelike, stringify_path
 
 from corral.api.gfs import Attributes
 from corral.base.time import Seconds
 from corral.integrations.volumes import BUFFER, Buffered, RawFile, Volume, Volumes
+from corral.real.permissions import Permissions, umask
 from corral.sync import Files
 
 PREFIX: Final = "corral://"
@@ -223,31 +224,75 @@ class CorralFileSystem(AbstractFileSystem):
         block_size: int | None = None,
         autocommit: bool = True,
         cache_options: object = None,
+        like: Permissions | None = None,
         **_: Any,
     ) -> Buffered:
+        """A new file gets the permissions `like`, if they are given."""
         volume = self._volume
         buffer = block_size or BUFFER
         if "r" not in mode:
             self._make_parent(path)
+        if autocommit and like is not None:
+            with suppress(FileExistsError):
+                volume.files.open(path, "xb", 0o600).close()
+                volume.files.give_permissions(path, like)
         if autocommit or mode == "rb":
             return volume.open(path, mode, buffer)
         if mode not in ("wb", "xb"):
             raise OSError(EINVAL, f"a transaction writes whole files: open it with 'w' or 'x', not {mode!r}", path)
-        return Uncommitted(volume, path, buffer, replaces=mode == "wb")
+        return Uncommitted(volume, path, buffer, like, replaces=mode == "wb")
 
     def cp_file(self, path1: str, path2: str, **_: Any) -> None:
-        """Raises shutil.SameFileError for two names of one file, which the copy would empty."""
+        """A new file or directory gets the permissions of its source, and an existing one keeps its own. Raises
+        shutil.SameFileError for two names of one file, which the copy would empty."""
         path1, path2 = self._strip_protocol(path1), self._strip_protocol(path2)
         source = self.info(path1)
         if source["type"] == "directory":
-            self.makedirs(path2, exist_ok=True)
+            self._copy_directory(path1, path2, self._files.permissions)
             return
         with suppress(FileNotFoundError, NotADirectoryError):
             if self._files.stat(path2).ino == source["ino"]:
                 raise SameFileError(f"{path1!r} and {path2!r} are the same file")
-        with self.open(path1, "rb") as source, self.open(path2, "wb") as target:
+        if self.auto_mkdir:
+            self._copy_directory(os.path.dirname(path1), self._parent(path2), self._files.permissions)
+        like = self._files.permissions(path1).limited(0o644)
+        with self.open(path1, "rb") as source, self.open(path2, "wb", like=like) as target:
             while data := source.read(BUFFER):
                 target.write(data)
+
+    def put_file(self, lpath: Any, rpath: Any, *more: Any, **options: Any) -> None:
+        """A new file or directory gets the permissions of its source, and so it does in `get_file`."""
+        source, path = os.path.abspath(lpath), self._strip_protocol(rpath)
+        if os.path.isdir(source):
+            self._copy_directory(source, path, Permissions.of)
+        else:
+            self._copy_directory(os.path.dirname(source), self._parent(path), Permissions.of)
+            super().put_file(lpath, rpath, *more, like=Permissions.of(source).limited(0o644), **options)
+
+    def get_file(self, rpath: Any, lpath: Any = None, *more: Any, **options: Any) -> None:
+        if lpath is not None and not isfilelike(lpath) and options.get("outfile") is None:
+            source, path, read = self._strip_protocol(rpath), os.path.abspath(lpath), self._files.permissions
+            if self.isdir(source):
+                _download_directory(source, path, read)
+            else:
+                permissions = read(source).limited(0o666 & ~umask())
+                _download_directory(os.path.dirname(source), os.path.dirname(path), read)
+                with suppress(FileExistsError):
+                    _give(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), permissions, 0o6)
+        super().get_file(rpath, lpath, *more, **options)
+
+    def _copy_directory(self, source: str, path: str, read: Callable[[str], Permissions]) -> None:
+        """Makes a directory and its missing parents, each with the permissions that `read` finds for its source."""
+        if not self.isdir(path):
+            self._copy_directory(os.path.dirname(source), self._parent(path), read)
+            permissions = read(source).limited(0o755)
+            try:
+                with self._storing(path) as files:
+                    files.mkdir(path, 0o700)
+                    files.give_permissions(path, permissions)
+            except FileExistsError:
+                if not self.isdir(path):
+                    raise
 
     def pipe_file(self, path: str, value: bytes, mode: str = "overwrite", **options: Any) -> None:
         with self.open(path, "xb" if mode == "create" else "wb", **options) as file:
@@ -263,16 +308,28 @@ class CorralFileSystem(AbstractFileSystem):
 @final
 class Uncommitted(io.BufferedWriter):
     """A new file of a transaction. It has another name until `commit`, so other programs see either the old content or
-    the whole new one."""
+    the whole new one. It gets the owner and the permissions of the file that it replaces, or else the permissions
+    `like`."""
 
-    def __init__(self, volume: Volume, path: str, buffer: int, *, replaces: bool) -> None:
+    def __init__(self, volume: Volume, path: str, buffer: int, like: Permissions | None, *, replaces: bool) -> None:
         self._volume = volume
         self._files = files = volume.files
         self._path = path
         self._replaces = replaces
         self._directory = path.rpartition("/")[0]
         self._written = f"{self._directory}/.{uuid4().hex}.new"
-        super().__init__(RawFile(files.open(self._written, "xb"), buffer), buffer)
+        former = None
+        with suppress(FileNotFoundError):
+            former, like = files.stat(path), files.permissions(path)
+        super().__init__(RawFile(files.open(self._written, "xb", 0o644 if like is None else 0o600), buffer), buffer)
+        try:
+            if former is not None:
+                files.chown(self._written, former.uid, former.gid)
+            if like is not None:
+                files.give_permissions(self._written, like)
+        except OSError:
+            self.discard()
+            raise
 
     def commit(self) -> None:
         self.close()
@@ -289,6 +346,25 @@ class Uncommitted(io.BufferedWriter):
             self.close()
         finally:
             self._files.unlink(self._written)
+
+
+def _download_directory(source: str, path: str, read: Callable[[str], Permissions]) -> None:
+    """Like `CorralFileSystem._copy_directory`, for a local directory."""
+    if not os.path.isdir(path):
+        _download_directory(os.path.dirname(source), os.path.dirname(path), read)
+        permissions = read(source).limited(~umask())
+        with suppress(FileExistsError):
+            os.mkdir(path, 0o700)
+            _give(os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW), permissions, 0o7)
+
+
+def _give(descriptor: int, permissions: Permissions, own: int) -> None:
+    """Closes the descriptor. Its owner gets at least the bits `own`, because the content follows."""
+    try:
+        permissions.give(descriptor)
+        os.fchmod(descriptor, os.fstat(descriptor).st_mode | own << 6)
+    finally:
+        os.close(descriptor)
 
 
 def _entry(path: str, attributes: Attributes) -> dict[str, Any]:

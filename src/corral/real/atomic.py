@@ -6,6 +6,8 @@ import tempfile
 from contextlib import suppress
 from pathlib import Path
 
+from corral.real.permissions import Permissions
+
 Owner = tuple[int, int]  # a user and a group
 
 
@@ -39,14 +41,19 @@ def _owner_of(path: Path) -> Owner | None:
     return (directory.st_uid, directory.st_gid) if os.geteuid() == 0 and directory.st_uid != 0 else None
 
 
-def write_beside(path: Path, content: bytes, mode: int, owner: Owner | None, *, durable: bool = True) -> Path:
+def write_beside(
+    path: Path, content: bytes, mode: int | Permissions, owner: Owner | None, *, durable: bool = True
+) -> Path:
     """Writes a hidden file with a name of its own beside `path`. The caller renames or removes it."""
     descriptor, temporary = tempfile.mkstemp(prefix=f".{path.name}.", dir=path.parent)
     try:
         with open(descriptor, "wb") as file:
             if owner is not None:
                 os.fchown(descriptor, *owner)
-            os.fchmod(descriptor, mode)
+            if isinstance(mode, Permissions):
+                mode.give(descriptor)
+            else:
+                os.fchmod(descriptor, mode)
             file.write(content)
             file.flush()
             if durable:

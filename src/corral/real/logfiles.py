@@ -15,6 +15,7 @@ from errno import EINVAL, EISDIR
 from typing import Final, TypeVar, final
 
 from corral.real.fork import owned_by
+from corral.real.permissions import Permissions
 from corral.real.workers import Workers
 
 T = TypeVar("T")
@@ -140,7 +141,7 @@ class LogFiles:
             with suppress(OSError):
                 os.fchown(new, owner, model.st_gid)
         with suppress(OSError):
-            os.fchmod(new, model.st_mode & 0o666)
+            Permissions.of(self._log).limited(0o666).give(new)
         return new
 
     def _remove(self, name: str) -> None:

@@ -79,7 +79,10 @@ def leave(subject: Subject, former: Manifest, replaced: Collection[str]) -> None
                 os.link(kept, target)
                 size = status.st_size
             else:
-                with opened(place) as file, Clone(Pinned(f"/proc/self/fd/{file}", place.shown), target) as clone:
+                with (
+                    opened(place) as file,
+                    Clone(Pinned(f"/proc/self/fd/{file}", place.shown), target, private=True) as clone,
+                ):
                     clone.finish()
                     size = clone.keep()
         sync(target.parent)

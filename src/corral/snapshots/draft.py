@@ -4,7 +4,7 @@ import math
 import os
 import time
 import uuid
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path, PurePath
 from typing import Final, NamedTuple, final
@@ -43,8 +43,10 @@ def new_identity() -> tuple[str, str]:
     return f"{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}-{identity[:8]}", identity
 
 
-def owners_above(subject: Subject, items: Iterable[Item], missing: Owner | None = None) -> dict[str, Owner]:
-    """Returns the owner of each directory of these items. One that does not exist gets the owner `missing`."""
+def owners_above(
+    subject: Subject, items: Iterable[Item], missing: Callable[[str], Owner] | None = None
+) -> dict[str, Owner]:
+    """Returns the owner of each directory of these items. `missing` returns that of a path which does not exist."""
     found = {}
     for path in sorted({str(each) for item in items for each in PurePath(item.path).parents[:-1]}):
         try:
@@ -53,8 +55,17 @@ def owners_above(subject: Subject, items: Iterable[Item], missing: Owner | None 
         except FileNotFoundError:
             if missing is None:
                 raise
-            found[path] = missing
+            found[path] = missing(path)
     return found
+
+
+def _owners_from_top(subject: Subject) -> tuple[Owner, ...]:
+    """Returns the owners of the directory of a subject, and of each one above it on its datastore."""
+    top, found = subject.original(), []
+    for each in (it for it in (top, *top.parents) if it.is_relative_to(*subject.mounts.values())):
+        with opened(each) as descriptor:
+            found.append(owner_of(descriptor))
+    return tuple(found)
 
 
 def protect(descriptor: int) -> None:
@@ -127,7 +138,7 @@ class Draft:
             (target := self._target(source)).parent.mkdir(0o700, parents=True, exist_ok=True)
             with self._subject.pinned(source.path) as place, opened(place) as descriptor:
                 self._owners[source] = owner_of(descriptor)
-                self._clones[source] = Clone(Pinned(f"/proc/self/fd/{descriptor}", place.shown), target)
+                self._clones[source] = Clone(Pinned(f"/proc/self/fd/{descriptor}", place.shown), target, private=True)
 
     def _original(self, source: Source) -> Path:
         return self._subject.original(source.path)
@@ -171,6 +182,7 @@ class Draft:
             directories=owners_above(self._subject, items), definition=definition,
             order=next_order(earlier, self.time), omitted=tuple(omitted), series=self._series,
             generation="" if definition else self._subject.generation(),
+            above=() if definition else _owners_from_top(self._subject),
         )  # fmt: skip
         publish(self._subject, manifest)
         expired = self._subject.prune(self._rule, manifest, self._schedule) if self._rule else []

@@ -87,6 +87,7 @@ class Manifest(msgspec.Struct, frozen=True):
     series: str = ""  # Only the rule of this series deletes an automatic snapshot (retention.py).
     cluster: Annotated[str, msgspec.Meta(max_length=32)] = ""  # A sender adds this for its point (replicas/sites.py).
     generation: str = ""  # This tells a directory from others that have had its path (`Subject.generation`).
+    above: tuple[Owner, ...] = ()  # A directory and each one above it. Version 0.5.0 neither makes nor keeps these.
 
     @property
     def datastores(self) -> tuple[str, ...]:

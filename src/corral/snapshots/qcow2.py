@@ -8,9 +8,12 @@ import subprocess
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from pathlib import Path
 from typing import Any, Final
 
 from corral import ClusterError
+from corral.snapshots.manifest import Owner
+from corral.snapshots.owners import ACL, give, owner_at
 
 MAGIC: Final = b"QFI\xfb"
 HEADER: Final = struct.Struct(">4s4xQI")  # A qcow2 image begins with its magic, and the place of its backing file.
@@ -205,14 +208,16 @@ def create_like(path: str, model: str, backing: str) -> None:
 
 
 def create_overlay(overlay: str, image: str, kind: str, size: int) -> None:
-    """Creates an empty overlay with the owner and the mode of its image."""
-    model = os.stat(image)
-    with open(overlay, "xb") as file:
-        os.fchown(file.fileno(), model.st_uid, model.st_gid)
-        os.fchmod(file.fileno(), model.st_mode & 0o777)
+    """Creates an empty overlay with the owner and the permissions of its image."""
+    with open(image, "rb") as model:
+        owner = owner_at(model.fileno(), Path(overlay))
+    descriptor = os.open(overlay, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     try:
+        with open(descriptor, "wb"):
+            acl = {name: value for name, value in owner.xattrs.items() if name == ACL}
+            give(descriptor, Owner(owner.uid, owner.gid, owner.mode & 0o777, acl))
         _qemu_img("create", "-u", "-b", image, "-F", kind, overlay, str(size))
-    except ClusterError as error:
+    except (ClusterError, OSError) as error:
         os.unlink(overlay)
         raise ClusterError(f"the overlay cannot be created: {error}") from None
 

@@ -108,7 +108,7 @@ def stage(
             if not lexists(place):
                 vacant.add(paths[index])
             source = (origin or subject).path_of(manifest, item)
-            with Clone(source, hidden := place.beside(_hidden(restore, index))) as clone:
+            with Clone(source, hidden := place.beside(_hidden(restore, index)), private=True) as clone:
                 clone.finish()
                 if (size := clone.keep()) != item.size:
                     raise ClusterError(f"{source} has {size} bytes, but had {item.size}")

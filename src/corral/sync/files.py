@@ -21,6 +21,7 @@ from corral.files.modes import PERMISSIONS
 from corral.files.opening import reported_beside
 from corral.files.streams import Stream, count, finished, stream, write_lines
 from corral.files.tree import Listed, Path
+from corral.real.permissions import Permissions
 from corral.sync.finalizers import deferred
 from corral.sync.loop import LoopThread
 
@@ -322,6 +323,12 @@ class Files(Closing):
 
     def chmod(self, path: Path, mode: int) -> None:
         self._loop.call(self._files.chmod(path, mode))
+
+    def permissions(self, path: Path) -> Permissions:
+        return self._loop.call(self._files.permissions(path))
+
+    def give_permissions(self, path: Path, permissions: Permissions) -> None:
+        self._loop.call(self._files.give_permissions(path, permissions))
 
     def chown(self, path: Path, uid: int, gid: int) -> None:
         self._loop.call(self._files.chown(path, uid, gid))

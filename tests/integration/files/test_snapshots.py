@@ -283,10 +283,10 @@ def test_no_link_of_a_user_leads_to_other_files(images, monkeypatch):
         (images.path() / "below").rename(images.path() / "moved")
         (images.path() / "below").symlink_to(other.path())
 
-    def clone(*paths):
+    def clone(*paths, private):
         if "below" in str(paths[1]):
             redirect()
-        return corral.Clone(*paths)
+        return corral.Clone(*paths, private=private)
 
     (images.path() / "below/deep").mkdir()
     (images.path() / "below/deep/file").touch()
@@ -682,13 +682,13 @@ def leave_for_good(images, subject, monkeypatch):
 
 @pytest.mark.parametrize("is_killed", [False, True])
 def test_the_command_completes_a_restore_whose_files_cannot_return(images, cramped, monkeypatch, is_killed):
-    def clone(*paths):
+    def clone(*paths, private):
         if not failed.exists():
             failed.touch()
             if is_killed:
                 os._exit(9)
             raise OSError(errno.EIO, "Input/output error")
-        return corral.Clone(*paths)
+        return corral.Clone(*paths, private=private)
 
     failed = images.path().with_name(f"failed{next(numbers)}")
     monkeypatch.setattr(room, "SPACE_S", 0.1)

@@ -231,7 +231,9 @@ def test_linked_clones_depend_on_nothing_and_snapshots_follow_their_image(hosts)
         "102/vm-102-disk-0.raw.snapshots/first.raw",
     ]
     assert all((one.images / name).read_bytes() == b"a" * SIZE for name in one.files())
-    assert (one.images / "101/vm-101-disk-1.raw").stat().st_mode & 0o777 == 0o640
+    assert (one.images / "101/vm-101-disk-1.raw").stat().st_mode & 0o777 == 0o600
+    made = (one.images / "101", one.images / "102/vm-102-disk-0.raw.snapshots")
+    assert [each.stat().st_mode & 0o777 for each in made] == [0o700, 0o700], "ACCESS-8"
     one.call("free_image", "data", one.scfg, "102/vm-102-disk-0.raw", 0, "raw")
     assert os.listdir(one.images) == ["101"]
 

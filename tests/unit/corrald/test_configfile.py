@@ -9,6 +9,7 @@ from functools import partial
 import pytest
 from msgspec.structs import replace
 
+from corral import Permissions
 from corral.config.fence import Device, manual_fencing
 from corral.config.schema import CmanTable, load
 from corral.config.text import dumps, stamped
@@ -17,6 +18,7 @@ from corral.corrald.configfile import RealConfigFile
 from corral.ipc.condition import FileCondition, FileState
 from corral.node.membership.configfile import FilePlan, Known, plan_for
 from tests.support.configurations import CONFIG
+from tests.support.models.permissions import ACCESS, generous_acl
 
 CURRENT = FileCondition(FileState.CURRENT, "")
 
@@ -46,6 +48,12 @@ def test_the_new_file_and_the_copy_have_the_mode_and_owner_of_the_old_one(path):
     found = {each.name: (each.read_text(), each.stat()) for each in path.parent.iterdir()}
     assert {name: text for name, (text, _) in found.items()} == {"cluster.toml": "new", "cluster.toml.old": "old"}
     assert {(each.st_uid, each.st_gid, each.st_mode & 0o777) for _, each in found.values()} == {(*owner, 0o640)}
+
+
+def test_the_new_file_keeps_the_acl_of_the_old_one(path):
+    os.setxattr(path, ACCESS, generous_acl())
+    update(path, lambda data: FilePlan(CURRENT, "new"))
+    assert (path.read_text(), 11 in Permissions.of(path).users) == ("new", True), "ACCESS-8"
 
 
 @pytest.mark.parametrize(("password", "mode"), [("", 0o644), ("planted", 0o640)])

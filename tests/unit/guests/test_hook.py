@@ -17,6 +17,7 @@ from corral.guests import CENSUS, hook
 from corral.guests.adapters import hookfile, hypervisor, settings
 from corral.guests.adapters.hypervisor import Hypervisor
 from corral.guests.adapters.ledger import Ledger
+from corral.snapshots import qemuconf
 from tests.support.guests import faults
 from tests.unit.guests.domains import UUID, xml_with
 
@@ -311,7 +312,7 @@ def test_a_service_that_has_not_read_the_census_yet_leaves_the_hook_alone():
     ],
 )
 def test_the_automatic_shutdown_of_libvirt_is_found(tmp_path, monkeypatch, line, is_found):
-    monkeypatch.setattr(settings, "QEMU_CONF", tmp_path / "qemu.conf")
+    monkeypatch.setattr(qemuconf, "PATH", tmp_path / "qemu.conf")
     assert settings.findings() == ()
-    settings.QEMU_CONF.write_text(f'user = "root"\n{line}\n')
+    qemuconf.PATH.write_text(f'user = "root"\n{line}\n')
     assert [line.split("=")[0].strip() in each.text for each in settings.findings()] == [True] * is_found

@@ -10,13 +10,13 @@ from msgspec.structs import replace
 
 from corral import ClusterError
 from corral.guests import hook
-from corral.guests.adapters import images, needs, pools, settings
+from corral.guests.adapters import images, needs, pools
 from corral.guests.adapters.guestfiles import GuestFiles
 from corral.guests.adapters.placing import Placing
 from corral.guests.pure.recording import for_restart, is_recorded, to_record
 from corral.guests.serving.checks import LIMIT_S
 from corral.guests.serving.trials import FAILED_S, PASSED_S, Trials
-from corral.snapshots import editing, identity, inventory
+from corral.snapshots import editing, identity, inventory, qemuconf
 from corral.snapshots.definition import Copy, Obstacle, parse
 from corral.snapshots.inventory import TPM_STATE, Kind, Role
 from corral.snapshots.manifest import Item, Manifest, Owner
@@ -266,8 +266,8 @@ def test_a_passed_through_device_needs_its_path_and_no_network(device, path):
     ],
 )
 def test_a_host_names_a_tpm_that_its_qemu_may_not_open(tmp_path, monkeypatch, lines, is_closed):
-    monkeypatch.setattr(settings, "QEMU_CONF", tmp_path / "qemu.conf")
-    settings.QEMU_CONF.write_text(lines)
+    monkeypatch.setattr(qemuconf, "PATH", tmp_path / "qemu.conf")
+    qemuconf.PATH.write_text(lines)
     assert needs.unmet([parse(xml_with(""))], ()) == {UUID: []}
     guest = parse(xml_with("<tpm><backend type='emulator' persistent_state='yes'/></tpm>"))
     assert needs.unmet([guest], ()) == {UUID: [needs.CLOSED_TPM] * is_closed}

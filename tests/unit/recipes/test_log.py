@@ -11,12 +11,14 @@ from typing import Any
 
 import pytest
 
+from corral import Permissions
 from corral.base.errors import ClusterError, OutcomeUnknown
 from corral.real import logfiles
 from corral.recipes import LogDamaged, log
 from corral.recipes.jobs import Lists, Put
 from corral.recipes.ledger import Caller, encode
 from corral.recipes.shareddict import Entries, Store
+from tests.support.models.permissions import ACCESS, generous_acl
 from tests.support.plants.beside import caught_by
 from tests.unit.recipes.faulty import STEPS, Died, FaultyDisk
 
@@ -250,12 +252,14 @@ def test_the_file_and_the_writes_grow_no_faster_than_the_content(
         with disk_under(path) as disk:
             users = [User(path, "dict", Entries) for _ in range(2)]
             users[0].content()
-            path.chmod(0o604)
+            os.setxattr(path, ACCESS, generous_acl())
+            path.chmod(0o664)
             for step in range(600):
                 users[step % 2].call(Store(str(step % 20), encode(step)))
                 assert path.stat().st_size < 3000
             assert 5 < disk.steps.count("rename") < 20
         assert User(path, "dict", Entries).content() == {str(step % 20): step for step in range(580, 600)}
-        assert (path.stat().st_mode & 0o777, sorted(os.listdir(tmp_path))) == (0o604, ["log", "log.lock"])
+        assert (path.stat().st_mode & 0o777, sorted(os.listdir(tmp_path))) == (0o664, ["log", "log.lock"])
+        assert Permissions.of(path).users[11] == 0o6, "ACCESS-8"
 
     in_a_loop(story)

@@ -23,6 +23,7 @@ from corral.base.errors import ClusterError
 from corral.fuse.ioctl.framing import CAUSES, Ioctl, unpack
 from corral.fuse.restart.ledger import CLONED, CLONING, PREPARING, UNPREPARED, Ledger
 from corral.real import syscalls
+from corral.real.permissions import Permissions, umask
 
 SIZE: Final = 512
 COMMAND: Final = 2 << 30 | SIZE << 16 | ord("j") << 8 | 5  # _IOR('j', 5, char[512])
@@ -112,9 +113,14 @@ class Clone:
     """A clone in three steps, of which only `finish` stops the writers of the source. So the disks of a guest can be
     finished in one short pause. Both paths lie on one mount of corral. All methods block, and raise ClusterError.
 
-    The target appears with `keep`. Without that call, nothing remains after `close` or the end of the process."""
+    The target appears with `keep`. Without that call, nothing remains after `close` or the end of the process.
+    It belongs to the caller, and has the permissions of the source without those of the umask (`Permissions.give`).
+    With `private` it has the mode 600 instead."""
 
-    def __init__(self, source: str | os.PathLike[str], target: str | os.PathLike[str]) -> None:
+    def __init__(
+        self, source: str | os.PathLike[str], target: str | os.PathLike[str], *, private: bool = False
+    ) -> None:
+        self._is_private: Final = private
         self._source: Final = source
         self._target: Final = target
         self._has_name = self._is_finished = False
@@ -122,22 +128,21 @@ class Clone:
         with self._explained(), ExitStack() as files:
             self._reader = os.open(source, os.O_RDONLY | os.O_NONBLOCK)
             files.callback(os.close, self._reader)
-            found = os.fstat(self._reader)
-            if not stat.S_ISREG(found.st_mode):
+            if not stat.S_ISREG(os.fstat(self._reader).st_mode):
                 raise OSError(errno.EINVAL, "it is not a regular file; `cp -a` clones the files of a directory")
-            self._writer = self._create(found.st_mode & 0o777)
+            self._writer = self._create()
             files.callback(os.close, self._writer)
             self._files.push(files.pop_all())
 
-    def _create(self, mode: int) -> int:
+    def _create(self) -> int:
         if os.path.lexists(self._target):
             raise FileExistsError
         try:
-            return os.open(Path(self._target).parent, os.O_WRONLY | os.O_TMPFILE, mode)
+            return os.open(Path(self._target).parent, os.O_WRONLY | os.O_TMPFILE, 0o600)
         except OSError as error:
             if error.errno != errno.EOPNOTSUPP:  # Before Linux 6.1, FUSE has no files without a name.
                 raise
-        writer = os.open(self._target, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
+        writer = os.open(self._target, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
         self._has_name = True
         return writer
 
@@ -198,6 +203,8 @@ class Clone:
         if not self._is_finished:
             raise ClusterError(f"the clone {self._target} is not finished; call `finish` first")
         with self._explained():
+            if not self._is_private:
+                Permissions.of(self._reader).limited(~umask()).give(self._writer)
             if not self._has_name:
                 # Python follows the link only if it gets a descriptor, which an absolute path then ignores.
                 os.link(f"/proc/self/fd/{self._writer}", self._target, src_dir_fd=self._writer)

@@ -36,7 +36,7 @@ def check(acl: bytes) -> None:
         raise OSError(E2BIG, f"an ACL has at most {(SIZE_MAX - len(VERSION)) // ENTRY.size} entries")
     if not acl.startswith(VERSION) or len(acl) % ENTRY.size != len(VERSION):
         raise OSError(EINVAL, "the value is not an ACL of version 2")
-    entries = _entries(acl)
+    entries = entries_of(acl)
     if any(tag > OTHER or bits > 7 for tag, bits, _ in entries):
         raise OSError(EINVAL, "the ACL has an unknown tag or permission")
     if not _ORDER.fullmatch(bytes(tag for tag, _, _ in entries)):
@@ -50,17 +50,17 @@ def is_minimal(acl: bytes) -> bool:
 
 def mode_of(acl: bytes) -> int:
     """Returns the permission bits of a list. The entry before the last is the group class: the mask, if it exists."""
-    entries = _entries(acl)
+    entries = entries_of(acl)
     return entries[0][1] << 6 | entries[-2][1] << 3 | entries[-1][1]
 
 
 def with_mode(acl: bytes, mode: int) -> bytes:
     """Returns `acl` with the entries of the owner, the group class and all others taken from `mode`."""
-    entries = _entries(acl)
+    entries = entries_of(acl)
     for index, shift in ((0, 6), (-2, 3), (-1, 0)):
         entries[index] = entries[index][0], mode >> shift & 7, entries[index][2]
     return VERSION + b"".join(ENTRY.pack(*entry) for entry in entries)
 
 
-def _entries(acl: bytes) -> list[tuple[int, int, int]]:
+def entries_of(acl: bytes) -> list[tuple[int, int, int]]:
     return list(ENTRY.iter_unpack(acl[len(VERSION) :]))

@@ -2,9 +2,12 @@
 
 A new file is made under a hidden name with the id of its move, and gets its real name by a link. So it replaces no
 file, and the hidden name proves later which file belongs to the move (MOVE-2).
+
+MOVE-5  A moved file is open to no user, other than its owner and that of QEMU, who could not reach it before.
 """
 
 import os
+import stat
 import time
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
@@ -24,7 +27,7 @@ from corral.snapshots.definition import Definition
 from corral.snapshots.draft import Source
 from corral.snapshots.durable import rename_exclusively
 from corral.snapshots.inventory import Kind, Reference, Role
-from corral.snapshots.owners import give, owner_of
+from corral.snapshots.owners import give, owner_at, owner_of
 from corral.snapshots.paths import matching
 from corral.snapshots.replicas.results import sendable
 from corral.snapshots.space import left_on
@@ -195,11 +198,14 @@ class MoveFiles:
         """Returns whether a path is free, or has the copy of a template that an earlier move has made."""
         if not self._exists(new):
             return True
-        stamps = {(it.st_mode, it.st_uid, it.st_size, it.st_mtime_ns) for it in map(self._status, (source.path, new))}
+        statuses = map(self._status, (source.path, new))
+        stamps = {(stat.S_IFMT(it.st_mode), it.st_uid, it.st_size, it.st_mtime_ns) for it in statuses}
         if source.is_written or source.backing or len(stamps) > 1:
             return False
         self._stamps[new] = _stamp(self._status(new))
         with opened(self._subject.original(source.path)) as old, opened(self._subject.original(new)) as copy:
+            if owner_at(old, self._subject.original(new)).mode != owner_of(copy).mode:
+                return False
             for offset, size in sorted({*_parts(old), *_parts(copy)}):
                 check()
                 if os.pread(old, size, offset) != os.pread(copy, size, offset):
@@ -230,7 +236,7 @@ class MoveFiles:
             open(place.beside(_hidden(moving, file)), "x+b", 0, opener=_private) as new,
         ):
             yield old, new.fileno()
-            give(new.fileno(), owner_of(old))
+            give(new.fileno(), owner_at(old, place.shown))  # MOVE-5
             # Python follows the link only if it gets a descriptor, which an absolute path then ignores.
             os.link(f"/proc/self/fd/{new.fileno()}", place, src_dir_fd=old)
             self._inodes[file.new] = os.fstat(new.fileno()).st_ino

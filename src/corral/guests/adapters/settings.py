@@ -1,36 +1,26 @@
 """Reads the settings in libvirt's qemu.conf that matter for protected guests. A file that cannot be read has none."""
 
 import re
-from contextlib import suppress
-from pathlib import Path
 from typing import Final
 
 from corral.guests.pure.records import AT_RISK, Finding
+from corral.snapshots import qemuconf
 from corral.snapshots.inventory import TPM_STATE
 
-QEMU_CONF: Final = Path("/etc/libvirt/qemu.conf")
 # libvirt acts on these before systemd stops the service. The third value, "transient", concerns no protected guest.
 AUTO_SHUTDOWN: Final = re.compile(
     r"""^[ \t]*(auto_shutdown_(?:try_save|try_shutdown|poweroff))[ \t]*=[ \t]*["'](?:all|persistent)["']""",
     re.MULTILINE,
 )
-SETTING: Final = re.compile(r"""^[ \t]*(\w+)[ \t]*=[ \t]*["']?([^"'#\s]*)""", re.MULTILINE)
-QEMU_USERS: Final = ("libvirt-qemu", "qemu")  # These are the defaults of Debian and of RHEL.
-
-
-def _text() -> str:
-    with suppress(OSError):
-        return QEMU_CONF.read_text(errors="replace")
-    return ""
 
 
 def findings() -> tuple[Finding, ...]:
     """Returns a finding if libvirt would end guests at a shutdown. Call this for each new connection, because libvirt
     reads its settings only at its start."""
-    names = sorted(set(AUTO_SHUTDOWN.findall(_text())))
+    names = sorted(set(AUTO_SHUTDOWN.findall(qemuconf.text())))
     text = (
         f"libvirt would end it at a shutdown of its host, which counts as a stop on purpose; remove {', '.join(names)} "
-        f"from {QEMU_CONF}, and restart libvirt"
+        f"from {qemuconf.PATH}, and restart libvirt"
     )
     return (Finding(AT_RISK, text),) if names else ()
 
@@ -38,12 +28,12 @@ def findings() -> tuple[Finding, ...]:
 def can_open_tpm() -> bool:
     """Returns whether QEMU may open the socket of swtpm. If libvirt changes no owners, that socket belongs to the user
     of swtpm alone."""
-    values = dict(SETTING.findall(_text()))
+    values = qemuconf.values()
     if values.get("dynamic_ownership") != "0" or (user := values.get("user")) in ("root", "+0"):
         return True
-    return values.get("swtpm_user") in ([user] if user else QEMU_USERS)
+    return values.get("swtpm_user") in ([user] if user else qemuconf.USERS)
 
 
 def lists_tpm_states() -> bool:
     """Returns whether a setting names the directory of the TPMs' states, as shared_filesystems must."""
-    return any(f'"{TPM_STATE}' in line.partition("#")[0] for line in _text().split("\n"))
+    return any(f'"{TPM_STATE}' in line.partition("#")[0] for line in qemuconf.text().split("\n"))

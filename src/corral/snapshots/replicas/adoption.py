@@ -2,7 +2,8 @@
 of the point, and changes nothing. All functions block, and raise ClusterError and OSError.
 
 A point is not trusted (REPL-3). It gives only its data and its screened XML. Each file takes the place of a file of the
-subject, or gets a new name beside one. Owners, modes and extended attributes are those of the subject's own files.
+subject, or gets a new name beside one. Owners, modes and extended attributes are those of the subject's own files,
+and a point can only make a new file more private.
 """
 
 import os
@@ -25,7 +26,7 @@ from corral.snapshots.definition import Definition
 from corral.snapshots.draft import FILES_MAX, Source, new_identity, owners_above
 from corral.snapshots.inventory import MEDIA, TPM_STATE, Kind, Role, attribute
 from corral.snapshots.manifest import FROM_POINT, Item, Manifest, Owner
-from corral.snapshots.owners import owner_of
+from corral.snapshots.owners import narrowed, owner_of, permissions_of
 from corral.snapshots.replicas import screening
 from corral.snapshots.restore_plan import Adoption
 from corral.snapshots.subject import Subject, opened
@@ -49,8 +50,12 @@ class _Items:
         self.warnings: Final[list[str]] = []
 
     @cached_property
+    def _snapshots(self) -> list[Manifest]:
+        return self._subject.listing().snapshots
+
+    @cached_property
     def _earlier(self) -> dict[str, Owner]:
-        return {item.path: item.owner for each in self._subject.listing().snapshots for item in each.items}
+        return {item.path: item.owner for each in self._snapshots for item in each.items}
 
     def owner(self, path: str) -> Owner | None:
         """Returns the owner of a regular file of the subject. If it is missing, a snapshot of this cluster may know."""
@@ -62,10 +67,13 @@ class _Items:
         return self._earlier.get(path)
 
     def add(self, offered: Item, place: Source, like: str, below: Source | None = None) -> None:
-        """Gives a file of the point a place. It gets the owner of the file `like`, and the backing file `below`."""
+        """Gives a file of the point a place. It gets the owner of the file `like`, and the backing file `below`. Unless
+        it replaces that file, it is closed to the users to whom its original was closed (ACCESS-8)."""
         if place.path in self.found or len(self.found) == FILES_MAX:
             raise ClusterError("this point has too many files, or two for one place; take another point")
         owner = self.owner(like) or Owner(os.geteuid(), os.getegid(), 0o600)
+        if like != place.path:
+            owner = narrowed(owner, permissions_of(owner).within(permissions_of(offered.owner)))
         item = place.item(replace(owner, mode=owner.mode & 0o777), offered.size, time.time_ns())
         self.found[place.path] = replace(item, backing=below.path, backing_name=below.named) if below else item
         self.origins[place.path] = offered.path
@@ -85,10 +93,12 @@ class _Items:
         if not (items := tuple(self.found.values())):
             raise ClusterError("this point has none of its files; take another point")
         snapshot, uuid = new_identity()
+        missing = Owner(os.geteuid(), os.getegid(), 0o711)  # A file in it is private, unless a snapshot knows both.
+        former = {path: it for each in self._snapshots for path, it in each.directories.items()}
         manifest = Manifest(
             id=snapshot, uuid=uuid, name=FROM_POINT + self.mark, subject=title, datastore=items[0].datastore,
             time=time.time(), consistency=self._point.consistency, is_automatic=False, items=items,
-            directories=owners_above(self._subject, items + bases, Owner(os.geteuid(), os.getegid(), 0o711)),
+            directories=owners_above(self._subject, items + bases, lambda path: former.get(path, missing)),
             definition=definition, order=0,  # With this order, a released sender prefers all other snapshots too.
         )  # fmt: skip
         return Adoption(manifest, self.origins, tuple(self.warnings), bases)

@@ -189,10 +189,9 @@ def without_preallocation(descriptor: int) -> Iterator[None]:
 def duplicate(source: int, target: Path, tell: Tell, claim: Callable[[int], None] = lambda _: None) -> bool:
     """Clones the open file `source` to the new path `target`, and returns True. If their filesystem cannot clone, it
     copies the data, keeps the holes, and returns False. It calls `claim` with the length of each write before it."""
-    with suppress(ClusterError), Clone(f"/proc/self/fd/{source}", target) as clone:
+    with suppress(ClusterError), Clone(f"/proc/self/fd/{source}", target, private=True) as clone:
         clone.finish()
         clone.keep()
-        target.chmod(0o600)
         return True
     with open(os.open(target, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb", 0) as file:
         size = os.fstat(source).st_size

@@ -229,7 +229,7 @@ class Import:
             with (
                 self._subject.pinned(item.path) as place,
                 opened(place) as own,
-                Clone(Pinned(f"/proc/self/fd/{own}", place.shown), target) as clone,
+                Clone(Pinned(f"/proc/self/fd/{own}", place.shown), target, private=True) as clone,
             ):
                 clone.finish()
                 if (clone.keep(), os.fstat(own).st_mtime_ns) != (item.size, item.mtime_ns):
@@ -285,10 +285,9 @@ def _free(space: os.statvfs_result, *, with_reserve: bool) -> int:
 
 def _clone(source: int, target: Path) -> bool:
     """Returns False if the open file `source` is on another filesystem."""
-    with suppress(ClusterError), Clone(f"/proc/self/fd/{source}", target) as clone:
+    with suppress(ClusterError), Clone(f"/proc/self/fd/{source}", target, private=True) as clone:
         clone.finish()
         clone.keep()
-        target.chmod(0o600)
         return True
     return False
 

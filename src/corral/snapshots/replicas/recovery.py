@@ -1,6 +1,8 @@
 """Makes a guest or a directory from clones of a point. All functions block, and raise ClusterError and OSError.
 
 A point is not trusted (REPL-3). The clones are checked in a directory to which no other user has access.
+
+REPL-8  A recovered directory is as private as its original and those above that, except for the user of QEMU.
 """
 
 import errno
@@ -16,12 +18,13 @@ from typing import Final, NamedTuple, final
 from uuid import uuid4
 from xml.etree.ElementTree import Element, tostring
 
-from corral import ClusterError
-from corral.snapshots import editing, history, identity, qcow2
+from corral import ClusterError, Permissions
+from corral.snapshots import editing, history, identity, qcow2, qemuconf
 from corral.snapshots.definition import Definition
 from corral.snapshots.durable import sync_directory
 from corral.snapshots.inventory import MEDIA, TPM_STATE
-from corral.snapshots.manifest import Item
+from corral.snapshots.manifest import Item, Owner
+from corral.snapshots.owners import disinherit, for_qemu, permissions_of
 from corral.snapshots.paths import exists, is_symlink, lexists
 from corral.snapshots.replicas import content, screening
 from corral.snapshots.replicas.messages import KEY
@@ -30,6 +33,7 @@ from corral.snapshots.subject import opened
 
 VIRSH_S: Final = 120
 XML: Final = "recovered.xml"
+PASS: Final = 0o5  # These bits let a user list and enter a directory.
 
 
 class Order(NamedTuple):
@@ -80,7 +84,10 @@ class Recovery:
             if self._order.name:
                 raise ClusterError("--as is for a guest, and this point has a directory")
             self._make_files(None)
-            return [*self._manifest.remarks, f"the files of the snapshot {self._manifest.name} are in {to}"]
+            if not self._manifest.above:
+                self._lines.append(f"the point lacks the permissions of its directory, so {to} is private")
+            made = f"the files of the snapshot {self._manifest.name} are in {to}"
+            return [*self._lines, *self._manifest.remarks, made]
         root = self._definition(self._manifest.definition.xml)
         self._make_files(root)
         try:
@@ -200,16 +207,32 @@ class Recovery:
                     file.write(xml.encode())
                     file.flush()
                     os.fsync(file)
+            originals = {self._hidden(place): owners for place, owners in self._originals().items()}
             for directory in reversed(self._directories):
                 for each, _, _ in os.walk(self._hidden(directory), topdown=False):
-                    os.chmod(each, 0o755)
-                    sync_directory(Path(each))
+                    _open_directory(Path(each), originals.get(Path(each), [None]))
                 undoing.callback(shutil.rmtree, self._hidden(directory).rename(directory), ignore_errors=True)
                 sync_directory(directory.parent)
             undoing.pop_all()
 
+    def _originals(self) -> dict[Path, list[Owner | None]]:
+        """Returns the owner of the original of each new directory, and then those of the other directories that it
+        stands for. An owner that the point lacks is None."""
+        manifest, found = self._manifest, dict[Path, list[Owner | None]]()
+        # The path of a guest's file begins with its datastore, and no directory lies above that.
+        top = (Owner(0, 0, 0o755),) if manifest.definition else manifest.above or (None,)
+        for item in manifest.items:
+            owners = [*(manifest.directories.get(str(each)) for each in PurePath(item.path).parents[:-1]), *top]
+            for at, place in enumerate(self._places[item.path].parents):
+                found.setdefault(place, []).extend(owners[at : None if place == self._order.to else at + 1])
+                if place in self._directories:
+                    break
+        return {place: owners for place, owners in found.items() if owners}
+
     def _clone(self, item: Item) -> None:
-        (path := self._hidden(self._places[item.path])).parent.mkdir(parents=True, exist_ok=True)
+        path = self._hidden(self._places[item.path])
+        for parent in (each for each in reversed(path.parents) if not exists(each)):
+            parent.mkdir(0o700)
         with file_of(self._point, item) as source:
             content.duplicate(source, path, self._tell)
         with opened(path) as file:
@@ -218,12 +241,27 @@ class Recovery:
                     self._point.check(item, file, self._tell)
                 except Damaged as error:
                     raise ClusterError(f"{error}; take another point, or accept this one with --quick") from None
+            permissions = permissions_of(item.owner)
             if os.geteuid() == 0:
-                os.fchown(file, item.owner.uid % (1 << 32), item.owner.gid % (1 << 32))
-            above = (self._manifest.directories.get(str(each)) for each in PurePath(item.path).parents)
-            is_private = item.is_written or any(each and not each.mode & 0o001 for each in above)
-            os.fchmod(file, item.owner.mode & (0o660 if is_private else 0o664))
+                os.fchown(file, permissions.uid, permissions.gid)
+            permissions.limited(0o660 if item.is_written else 0o664).give(file)
             os.fsync(file)
+
+
+def _open_directory(path: Path, originals: Iterable[Owner | None]) -> None:
+    """Opens a new directory to the users who could reach and enter all its originals, and to QEMU (REPL-8). Only the
+    caller may change it, because a user whom the point names could otherwise put links into it (REPL-3)."""
+    me, private = os.geteuid(), Owner(os.geteuid(), os.getegid(), 0o700)
+    model, *others = (permissions_of(each or private) for each in originals)
+    permissions = model.for_copy(me, model.gid).behind(others).admitting(me, 0o7)
+    if all(each.of_user(model.uid) & 1 for each in others):
+        permissions = permissions.admitting(model.uid, model.of_user(model.uid) & PASS)
+    with opened(path) as directory:
+        disinherit(directory)
+        for_qemu(permissions, PASS).limited(0o755).give(directory)
+        if me == 0 and (qemu := qemuconf.qemu_uid()) and not Permissions.of(directory).of_user(qemu) & 1:
+            os.fchown(directory, qemu, -1)  # This filesystem has no ACLs.
+        os.fsync(directory)
 
 
 @contextmanager
