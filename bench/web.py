@@ -22,7 +22,9 @@ from corral.localcluster.layout import free_port
 
 def read(url: str, lines: int | None = None) -> None:
     """As the browser does: one connection on which the changes arrive."""
-    with urllib.request.urlopen(url.replace("/?", "/events?")) as events:
+    page, _, token = url.partition("?token=")
+    request = urllib.request.Request(f"{page}events", headers={"Authorization": f"Bearer {token.strip()}"})
+    with urllib.request.urlopen(request) as events:
         for _ in itertools.islice(events, lines):
             pass
 

@@ -75,6 +75,10 @@ class Browser:
         """The text that a reader sees."""
         return str(self.run("return document.querySelector(arguments[0]).innerText", selector))
 
+    def cookies(self) -> list[Any]:
+        """Also those that no script can read."""
+        return list(self._call("GET", "/cookie"))
+
     def console(self) -> list[str]:
         """The errors and warnings since the last call."""
         return [entry["message"] for entry in self._call("POST", "/se/log", {"type": "browser"})]

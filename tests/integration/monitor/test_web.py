@@ -143,6 +143,9 @@ def test_the_page_says_that_its_token_is_no_longer_valid(local: Local, browser: 
     with serve("first") as server:
         browser.open(line(server))
         until(lambda: "work together" in browser.text("#state"), "the first state")
+        browser.open(f"http://{address}/")  # The tab has kept the token, but in no cookie.
+        until(lambda: "work together" in browser.text("#state"), "the state after a reload")
+        assert browser.cookies() == [], "ACCESS-11"
         server.terminate()
         until(lambda: "no connection" in browser.text("#mode"), "the end of the server")
         assert browser.run("return document.title").startswith("?")

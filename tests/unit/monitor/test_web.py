@@ -2,7 +2,10 @@
 
 import asyncio
 import json
+import os
 import random
+import shlex
+import sys
 import tracemalloc
 import zlib
 
@@ -26,6 +29,7 @@ from corral.ipc.answers import (
     plain,
 )
 from corral.ipc.condition import MountState, PendingDeletions
+from corral.localcluster.layout import free_port
 from corral.monitor.health import unreachable, verdict_of
 from corral.monitor.observing import Observation
 from corral.monitor.sampling import Sampler
@@ -34,6 +38,7 @@ from corral.monitor.web import access, board, parts, serving
 from corral.monitor.web.board import BROWSERS_MAX, Board
 from corral.monitor.web.lockgraph import EACH_MAX, LockGraph
 from corral.monitor.web.ring import DAY_S, PAUSE_S, VALUE_BYTES, Ring
+from tests.support.plants.beside import caught_by
 from tests.support.verdicts import MOUNT, snapshot_of, state_of, with_votes
 
 
@@ -372,7 +377,7 @@ def test_a_token_is_made_once_and_is_for_its_owner_only(tmp_path) -> None:
         access.token_in(tmp_path / "missing" / "web-token")
 
 
-def get(app, path, query="", cookie=""):
+def get(app, path, query="", token=""):
     """Status, headers and body of a request."""
     sent = []
 
@@ -384,8 +389,8 @@ def get(app, path, query="", cookie=""):
 
     scope = {
         "type": "http", "method": "GET", "path": path, "raw_path": path.encode(), "root_path": "", "scheme": "http",
-        "http_version": "1.1", "query_string": query.encode(), "headers": [(b"cookie", cookie.encode())],
-        "asgi": {"version": "3.0"},
+        "http_version": "1.1", "query_string": query.encode(), "asgi": {"version": "3.0"},
+        "headers": [(b"authorization", f"Bearer {token}".encode())],
     }  # fmt: skip
     asyncio.run(app(scope, receive, send))
     headers = {name.decode(): value.decode() for name, value in sent[0]["headers"]}
@@ -405,24 +410,40 @@ TOKEN = "t" * 43
 
 def test_nothing_is_shown_without_the_token() -> None:
     app = serving.application(Watched(), TOKEN, lambda: True)
-    for path in ("/", "/page.js", "/events", "/at", "/day", "/missing"):
-        for query, cookie in (
-            ("", ""),
-            ("token=", ""),
-            (f"token={TOKEN}x", "corral=1"),
-            ("token=%ff", f"corral={TOKEN}"),
-        ):
-            status, headers, body = get(app, path, query, cookie)
-            assert (status, body[:4]) == (401, b"This")
-            assert "set-cookie" not in headers
+    for path in ("/events", "/at", "/day", "/missing"):
+        for token in ("", f"{TOKEN}x", TOKEN[1:], "\xff"):
+            status, _, body = get(app, path, "", token)
+            assert (status, body[:4]) == (401, b"This"), "ACCESS-11"
     status, headers, body = get(app, "/", f"token={TOKEN}")
     assert (status, body[:9]) == (200, b"<!doctype")
-    cookie, *attributes = headers["set-cookie"].split("; ")
-    assert attributes == ["Path=/", "HttpOnly", "SameSite=Strict"]
+    assert TOKEN not in str(headers), "ACCESS-11"
     assert "default-src 'none'" in headers["content-security-policy"]
-    assert get(app, "/page.css", cookie=cookie)[0] == 200
-    other = serving.application(Watched(), "u" * 43, lambda: True)
-    assert get(other, "/", f"token={'u' * 43}")[1]["set-cookie"].partition("=")[0] != cookie.partition("=")[0]
+
+
+def test_a_service_logs_no_token_and_replaces_one_that_was_logged(tmp_path, monkeypatch, capfd) -> None:
+    async def serve(_corrald, _listener, token):
+        served.append(token)
+
+    served, path, journal = [], tmp_path / "token", os.fstat(sys.stdout.fileno())
+    path.touch(0o600)
+    path.write_text(TOKEN)
+    monkeypatch.setattr(serving, "serve", serve)
+    monkeypatch.setenv("JOURNAL_STREAM", f"{journal.st_dev}:{journal.st_ino}")
+    words = ["--socket", str(tmp_path / "socket"), "web", "--listen", f"127.0.0.1:{free_port(set())}"]
+    for _ in range(2):
+        main([*words, "--token-file", str(path)], standalone_mode=False)
+    logged = "".join(capfd.readouterr())
+    assert (served[0] == served[1] != TOKEN, served[0] in logged) == (True, False), "ACCESS-11"
+    advised = shlex.split(logged.splitlines()[-1].partition(": corral ")[2])
+    assert CliRunner().invoke(main, advised).output == f"http://{words[-1]}/?token={served[0]}\n"
+    path.unlink()
+    assert "start the service corral-web" in CliRunner().invoke(main, advised).output
+    assert not path.exists()
+
+
+@caught_by("ACCESS-11", test_a_service_logs_no_token_and_replaces_one_that_was_logged)
+def test_plant_a_service_prints_its_address(monkeypatch) -> None:
+    monkeypatch.setattr("corral.cli.monitor.web._prints_to_journal", lambda: False)
 
 
 def test_a_moment_of_the_past() -> None:
@@ -430,10 +451,9 @@ def test_a_moment_of_the_past() -> None:
     watched.ring.add(1000.123, {"cluster": b'{"node":1}', "locks": b"null"})
     watched.ring.add(1010.456, {"cluster": b'{"node":2}'})
     app = serving.application(watched, TOKEN, lambda: True)
-    cookie = get(app, "/", f"token={TOKEN}")[1]["set-cookie"]
 
     def ask(query):
-        status, _, body = get(app, "/at", query, cookie)
+        status, _, body = get(app, "/at", query, TOKEN)
         return json.loads(body) if status == 200 else status
 
     assert ask("t=1005") == {"at": 1005, "parts": {"cluster": {"node": 1}, "locks": None}}
@@ -442,7 +462,7 @@ def test_a_moment_of_the_past() -> None:
     assert [ask(query) for query in ("t=2000", "t=1010.456&step=later", "t=x", "", "t=nan", "t=inf")] == [
         404, 404, 400, 400, 400, 400,
     ]  # fmt: skip
-    assert json.loads(get(app, "/day", "", cookie)[2]) == {"spans": [[1000.123, 1010.456]]}
+    assert json.loads(get(app, "/day", "", TOKEN)[2]) == {"spans": [[1000.123, 1010.456]]}
 
 
 # --- the command -----------------------------------------------------------------------------------------------------

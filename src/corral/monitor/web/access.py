@@ -1,27 +1,30 @@
 """The token without which the page shows nothing, and the headers that limit what a page may do.
 
-`corral web` prints the address with the token. The first answer puts it into a cookie, and the page then removes it
-from the address. The name of the cookie depends on the token, because browsers send the cookies of a host to all its
-ports, and several nodes can be watched through tunnels to one host.
+`corral web` prints the address with the token. The page moves it from the address into its sessionStorage, which
+belongs to one port, and sends it in a header. A cookie would go to all ports of the host. The files of the page have no
+data, and need no token.
+
+ACCESS-11  The token of the dashboard reaches no other port and no journal, and no data is served without it.
 """
 
-import hashlib
 import hmac
 import os
 import secrets
 import stat
+from collections.abc import Collection
+from contextlib import suppress
 from pathlib import Path
 from typing import Final, final
 
-from starlette.datastructures import MutableHeaders
-from starlette.requests import Request
+from starlette.datastructures import Headers, MutableHeaders
 from starlette.responses import PlainTextResponse
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from corral.base.errors import ClusterError
 from corral.real.paths import exists
 
-TOKEN_BYTES: Final = 32
+TOKEN_BYTES: Final = 36
+LOGGED_LENGTH: Final = 43  # The tokens of version 0.5.0 have so many characters, and its service has logged them.
 TOKEN_MIN: Final = 32  # characters of a token that an operator has written
 HEADERS: Final = {
     "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; "
@@ -35,22 +38,34 @@ HEADERS: Final = {
 }
 
 
-def token_in(path: Path) -> str:
-    """The token in that file, which only its owner may read. Creates the file if it is missing. Raises ClusterError."""
+def token_in(path: Path, *, creates: bool = True) -> str:
+    """The token in that file, which only its owner may read. If it `creates`, a missing file is made, and the file must
+    belong to this user or to root. Raises ClusterError."""
     try:
-        if not exists(path):
+        if creates and not exists(path):
             _create(path)
         with path.open(encoding="ascii") as file:
             status = os.fstat(file.fileno())
             token = file.read(1000).strip()
     except (OSError, UnicodeDecodeError) as error:
         reason = error.strerror if isinstance(error, OSError) else "it is not text"
+        if not creates:
+            step = "start the service corral-web, and run this command as root"
+            raise ClusterError(f"the token in {path} cannot be read ({reason}); {step}") from None
         raise ClusterError(f"{path} cannot keep the token ({reason}); name another file with --token-file") from None
-    if status.st_uid not in (0, os.geteuid()) or stat.S_IMODE(status.st_mode) & 0o077:
+    if (creates and status.st_uid not in (0, os.geteuid())) or stat.S_IMODE(status.st_mode) & 0o077:
         raise ClusterError(f"other users may read the token in {path}; remove this file, and a new token is made")
     if len(token) < TOKEN_MIN or not (token.isascii() and token.replace("-", "").replace("_", "").isalnum()):
         raise ClusterError(f"{path} has no token of at least {TOKEN_MIN} letters and digits; remove this file")
     return token
+
+
+def unlogged_token_in(path: Path) -> str:
+    """Like `token_in`, but replaces a token that an earlier service has written into the journal."""
+    if len(token_in(path)) == LOGGED_LENGTH:
+        with suppress(OSError):  # A file in a directory of the operator stays.
+            path.unlink()
+    return token_in(path)
 
 
 def _create(path: Path) -> None:
@@ -68,34 +83,25 @@ def _create(path: Path) -> None:
 
 @final
 class Guard:
-    """An ASGI application around the page."""
+    """An ASGI application around the page. Only the paths `public` need no token."""
 
-    def __init__(self, app: ASGIApp, token: str) -> None:
+    def __init__(self, app: ASGIApp, token: str, public: Collection[str]) -> None:
         self._app = app
-        self._token = token.encode()
-        self._cookie = f"corral-{hashlib.sha256(self._token).hexdigest()[:8]}"
+        self._expected = f"Bearer {token}".encode()
+        self._public = public
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] != "http":
             return
-        request = Request(scope)
-        given = request.query_params.get("token")
-        new = given is not None and self._is_token(given)
 
         async def send_limited(message: Message) -> None:
             if message["type"] == "http.response.start":
-                headers = MutableHeaders(raw=message["headers"])
-                headers.update(HEADERS)
-                if new:
-                    value = f"{self._cookie}={self._token.decode()}; Path=/; HttpOnly; SameSite=Strict"
-                    headers.append("Set-Cookie", value)
+                MutableHeaders(raw=message["headers"]).update(HEADERS)
             await send(message)
 
-        if new or self._is_token(request.cookies.get(self._cookie, "")):
+        given = Headers(scope=scope).get("Authorization", "").encode()
+        if scope["path"] in self._public or hmac.compare_digest(given, self._expected):
             await self._app(scope, receive, send_limited)
         else:
             text = "This page needs its token. Open the address that `corral web` printed.\n"
-            await PlainTextResponse(text, 401)(scope, receive, send_limited)
-
-    def _is_token(self, given: str) -> bool:
-        return hmac.compare_digest(given.encode(errors="replace"), self._token)
+            await PlainTextResponse(text, 401, {"WWW-Authenticate": "Bearer"})(scope, receive, send_limited)

@@ -8,7 +8,8 @@ const DAY = 86400;
 const LOST = "no connection; trying again";
 const NOT_KNOWN = "Not known: corrald has not answered.";
 const REFUSED = "the token is no longer valid; open the address that corral web has printed last";
-const AGAIN = 5000; // milliseconds until the next attempt, when the server has refused one
+const NO_TOKEN = "this tab has no token; open the address that corral web has printed, or corral web --address";
+const AGAIN = 3000; // milliseconds until the next attempt to connect
 const KEPT = 120; // seconds that the curve of a mount shows
 const CHECKS = 4; // that are shown without a click
 const IMAGES = 12; // rows of the table of images
@@ -851,7 +852,7 @@ function showMoment() {
 // The answer, or undefined if the server is away.
 async function get(path) {
   try {
-    return await fetch(path);
+    return await fetch(path, { headers: { Authorization: `Bearer ${token}` } });
   } catch {
     showLost(LOST);
   }
@@ -913,16 +914,22 @@ $("earlier").addEventListener("click", () => travel(past ?? live.at, "earlier"))
 $("later").addEventListener("click", () => travel(past, "later"));
 $("now").addEventListener("click", returnToPresent);
 
-function connect() {
-  const events = new EventSource("/events");
-  events.onmessage = (event) => receive(JSON.parse(event.data));
-  events.onopen = () => live.at && showMoment();
-  events.onerror = async () => {
-    showLost(LOST);
-    if (events.readyState !== EventSource.CLOSED) return; // the browser tries again
-    setTimeout(connect, AGAIN);
-    if ((await get("/day"))?.status === 401) showLost(REFUSED);
-  };
+// An EventSource cannot send a header, so this reads the events itself.
+async function connect() {
+  const answer = await get("/events");
+  if (answer?.ok) {
+    if (live.at) showMoment();
+    const reader = answer.body.pipeThrough(new TextDecoderStream()).getReader();
+    let rest = "";
+    for (let part; !(part = await reader.read().catch(() => ({ done: true }))).done; ) {
+      const events = (rest + part.value).split("\n\n");
+      rest = events.pop();
+      // An error of one event must not end the stream.
+      for (const event of events) queueMicrotask(() => receive(JSON.parse(event.slice("data: ".length))));
+    }
+  }
+  showLost(answer?.status !== 401 ? LOST : token ? REFUSED : NO_TOKEN);
+  setTimeout(connect, AGAIN);
 }
 
 function receive(message) {
@@ -940,7 +947,10 @@ function receive(message) {
 
 // --- beginning -------------------------------------------------------------------------------------------------------
 
-if (location.search) history.replaceState(null, "", "/"); // the token is in a cookie now
+// The storage of a tab belongs to one port. A cookie would go to every program that listens on this host.
+const token = (new URLSearchParams(location.search).get("token") ?? sessionStorage.getItem("token") ?? "").replace(/[^\w-]/g, "");
+sessionStorage.setItem("token", token);
+if (location.search) history.replaceState(null, "", "/");
 connect();
 setInterval(() => {
   if (past === null)

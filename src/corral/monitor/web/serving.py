@@ -1,6 +1,6 @@
 """The addresses of the page.
 
-/           the page, with page.css and page.js
+/           the page, with page.css and page.js; all other addresses need the header `Authorization: Bearer TOKEN`
 /events     the state, and each change of it (server-sent events)
 /at         the state at a moment, or at the change before or after it: ?t=UNIX_SECONDS[&step=earlier|later]
 /day        the times about which something is known
@@ -134,6 +134,7 @@ def application(watcher: Watcher, token: str, is_ending: Callable[[], bool]) -> 
             ]
         ),
         token,
+        FILES,
     )
 
 
