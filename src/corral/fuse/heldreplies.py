@@ -4,21 +4,33 @@ They are sent in order when `may_reply` returns True again. If a request has cha
 killed, its reply becomes EINTR. An operation that has changed something, or has taken a lock, is never reported as
 interrupted, because the kernel would continue to cache the state from before. Its caller waits, killed or not, until
 the reply may be sent or the mount withdraws.
+
+FUSE-42  A program closes a file without waiting for the lease, unless that open file has a record lock or unsynced
+         changes.
 """
 
 import asyncio
+import errno
+import time
 from collections import deque
 from collections.abc import Callable
 from typing import Final, final
 
+from corral.fuse import protocol as p
 from corral.fuse.operations import Payload
 
 POLL_S: Final = 0.005  # from one call of `may_reply` to the next
 
 
+def reports_state(opcode: int, error: int) -> bool:
+    """Returns whether a reply may depend on the state of the filesystem. The kernel ignores the reply to a release, but
+    some kernels wait for it on a fuseblk, and no signal ends that wait."""
+    return error != errno.ENOSYS and opcode != p.RELEASE and opcode != p.RELEASEDIR
+
+
 @final
 class HeldReply:
-    __slots__ = ("error", "node", "opcode", "payload", "pid", "unique")
+    __slots__ = ("error", "node", "opcode", "payload", "pid", "since", "unique")
 
     def __init__(self, unique: int, opcode: int, node: int, pid: int, error: int, payload: Payload) -> None:
         self.unique = unique
@@ -26,6 +38,7 @@ class HeldReply:
         self.node = node
         self.pid = pid
         self.error = error
+        self.since = time.monotonic_ns()
         # The buffers of a READ belong to the filesystem's cache and may change before the reply is sent.
         self.payload = payload if isinstance(payload, bytes) else b"".join(payload)
 
@@ -62,6 +75,11 @@ class HeldReplies:
             if reply.unique == unique:
                 return reply
         return None
+
+    def let_pass(self, unique: int) -> None:
+        """Sends the reply that was held last, if it belongs to this request and reports no error."""
+        if self.replies and self.replies[-1].unique == unique and not self.replies[-1].error:
+            self._send(self.replies.pop())
 
     def end(self, reply: HeldReply) -> None:
         """Gives up a held reply, because the caller of its request is being killed."""

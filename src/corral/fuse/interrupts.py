@@ -5,11 +5,13 @@ caller is being killed. A program does not expect EINTR from stat() when a timer
 -9` works while the cluster is suspended or the filesystem is frozen. A change that waits for a thaw has not begun.
 
 The kernel reports only the first signal for a request, and the signal that kills may come later. So the callers of
-interrupted requests are looked at again until their requests end.
+interrupted requests are looked at again until their requests end. It reports no signal for a direct read.
+
+FUSE-43  A caller that is being killed gets EINTR for each request that changes nothing, and for a held FLUSH.
 """
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from itertools import islice
 from typing import Final, final
 
@@ -21,7 +23,12 @@ from corral.real.proc import procfs
 READ_ONLY: Final = frozenset(
     {p.LOOKUP, p.GETATTR, p.READLINK, p.READ, p.STATFS, p.READDIR, p.READDIRPLUS, p.GETLK, p.LSEEK, p.FSYNC, p.FSYNCDIR}
 ) | {p.GETXATTR, p.LISTXATTR, p.IOCTL, p.SYNCFS}
+# An OPEN truncates nothing, because the session does not request ATOMIC_O_TRUNC.
+_CANCELLABLE: Final = READ_ONLY | {p.OPEN, p.OPENDIR}
+# A FLUSH must end the locks of its process. After that, its reply tells the kernel nothing.
+_REPLACEABLE: Final = _CANCELLABLE | {p.FLUSH}
 
+SWEEP_S: Final = 1.0  # A direct read counts as interrupted when it has waited for this time, or up to twice as long.
 LOOK_S: Final = 0.05  # from one look at the callers to the next
 LOOKS: Final = 20  # callers in one look; each takes 20 us
 
@@ -39,8 +46,9 @@ class Signalled:
         self._killed = killed
         self._timer: asyncio.TimerHandle | None = None
 
-    def add(self, unique: int, opcode: int, thread: int) -> None:
-        if opcode not in READ_ONLY:
+    def add(self, unique: int, opcode: int, thread: int, *, is_held: bool = False) -> None:
+        """With `is_held`, the handler of the request has ended, and only its reply waits."""
+        if opcode not in (_REPLACEABLE if is_held else _CANCELLABLE):
             self._changes.add(unique)
         if self._must_end(unique, thread):
             self._killed(unique)
@@ -67,6 +75,33 @@ class Signalled:
             else:
                 self.threads[unique] = thread  # behind those that were not looked at
         self._timer = self._loop.call_later(LOOK_S, self._look) if self.threads else None
+
+
+@final
+class UnreportedSignals:
+    """Calls `interrupt(unique)` once for each of the direct `reads` that waits for long. The kernel sends these in the
+    background, and their caller then waits without noticing any signal."""
+
+    def __init__(
+        self, loop: asyncio.AbstractEventLoop, reads: Collection[int], interrupt: Callable[[int], None]
+    ) -> None:
+        self.is_watching = False
+        self._loop: Final = loop
+        self._reads: Final = reads
+        self._interrupt: Final = interrupt
+
+    def watch(self) -> None:
+        """Goes on until no read is left."""
+        self.is_watching = True
+        self._loop.call_later(SWEEP_S, self._sweep, set(), set())
+
+    def _sweep(self, earlier: set[int], interrupted: set[int]) -> None:
+        present = {*self._reads}
+        for unique in sorted((present & earlier) - interrupted):
+            self._interrupt(unique)
+        self.is_watching = bool(present)
+        if present:
+            self._loop.call_later(SWEEP_S, self._sweep, present, present & earlier)
 
 
 def _is_being_killed(thread: int) -> bool:

@@ -100,9 +100,12 @@ class OpenRequests:
         return waiting is not None and waits_for_thaw is not None and waits_for_thaw(awaited_by(waiting.task))
 
     def listed(self) -> list[WaitingRequest]:
-        """Returns the waiting requests, the longest wait first. The filesystem knows what each request waits for."""
-        now = time.monotonic_ns()
-        return [
+        """Returns the waiting requests and those whose replies are held, the longest wait first. The filesystem knows
+        what each request waits for."""
+        now, held = time.monotonic_ns(), () if self.held is None else self.held.replies
+        found = [
             WaitingRequest(p.OPCODE_NAMES[each.opcode], each.node, each.pid, now - each.since, awaited_by(each.task))
             for each in self.waiting.values()
         ]
+        found += [WaitingRequest(p.OPCODE_NAMES[it.opcode], it.node, it.pid, now - it.since) for it in held if it.node]
+        return sorted(found, key=lambda each: -each.waited_ns)

@@ -14,8 +14,8 @@ Invariants
     FUSE-1  Every request gets exactly one reply; FORGET, BATCH_FORGET and INTERRUPT get none.
     FUSE-2  The buffer with the data of a WRITE is not read into before its handler has ended.
     FUSE-3  No reply is sent while `may_reply` returns False, except EINTR, which reports no state of the filesystem,
-            those of coherence/barrier.py and rootstat.py, ENOSYS for a STATX, and that to a SYNCFS with nothing to do.
-            Held replies are sent in order, or become EIO by `withdraw` (see heldreplies.py).
+            those of coherence/barrier.py and rootstat.py, ENOSYS, those to a release and of FUSE-42, and that to a
+            SYNCFS with nothing to do. Held replies are sent in order, or become EIO by `withdraw` (see heldreplies.py).
     FUSE-4  Lookups and handles of a reply that the kernel did not accept are returned to the filesystem.
     FUSE-5  This thread never writes notifications (see coherence/notify.py).
     FUSE-6  The filesystem gives a file up to another node only when the kernel has applied every reply to SETATTR and
@@ -50,9 +50,9 @@ from corral.fuse.direct.loop import SMALL, DirectLoop
 from corral.fuse.direct.table import Threads
 from corral.fuse.direct.upkeep import Upkeep
 from corral.fuse.errors import Withdrawn
-from corral.fuse.heldreplies import HeldReplies, HeldReply
+from corral.fuse.heldreplies import HeldReplies, HeldReply, reports_state
 from corral.fuse.intake import Intake
-from corral.fuse.interrupts import READ_ONLY, Signalled
+from corral.fuse.interrupts import READ_ONLY, Signalled, UnreportedSignals
 from corral.fuse.ioctl.freezing import Freezes
 from corral.fuse.negotiation import FuseLimits, UnsupportedKernel, linux_version, negotiate, offered_flags, unsupported
 from corral.fuse.operations import FuseOperations, Payload
@@ -131,6 +131,7 @@ class Session:
         self._failure: BaseException | None = None
         self._signalled = Signalled(loop, self._killed)
         self._signalled.is_frozen = self.requests.is_frozen
+        self._unreported: Final = UnreportedSignals(loop, self._deferred, self._interrupt)
         self.root_stats: Final = RootStats(loop, self._is_unanswered, self._answer_instead)
         self._direct: DirectLoop | None = None
         self._upkeep: Upkeep | None = None
@@ -298,6 +299,8 @@ class Session:
         is_deferred = opcode == p.READ and is_direct_read(device.header)
         if is_deferred:
             self._deferred[unique] = 0
+            if not self._unreported.is_watching:
+                self._unreported.watch()
         if not self.is_serving:
             if opcode not in _UNANSWERED:
                 self.refuse(unique)
@@ -336,6 +339,10 @@ class Session:
             self._drive(handler(node, head, copy), unique, opcode, node, pid, size, length, copy[-1])
         elif is_deferred:
             self._drive(self._read_in_turn(unique, node, head, body), unique, opcode, node, pid, size, length, None)
+        elif opcode == p.FLUSH and self._held is not None and not self.operations.stakes.is_locking(node, body[0]):
+            self._drive(handler(node, head, body), unique, opcode, node, pid, size, length, None)
+            if self._held.replies and not self.operations.stakes.is_unsynced(body[0]):
+                self._held.let_pass(unique)  # FUSE-42. A process that exits by itself gets no signal.
         else:
             self._drive(handler(node, head, body), unique, opcode, node, pid, size, length, None)
 
@@ -528,7 +535,7 @@ class Session:
         if waiting is None:
             held = self._held.find(unique) if self._held is not None else None
             if held is not None:
-                self._signalled.add(unique, held.opcode, held.pid)
+                self._signalled.add(unique, held.opcode, held.pid, is_held=True)
         elif not waiting.signalled:
             waiting.signalled = True
             if waiting.opcode == p.SETLKW:
@@ -578,11 +585,16 @@ class Session:
         signalled: bool = False,
     ) -> None:
         held = self._held
-        if held is not None and self.is_serving and (held.replies or not held.may_reply()) and opcode != p.STATX:
+        if (
+            held is not None
+            and self.is_serving
+            and (held.replies or not held.may_reply())
+            and reports_state(opcode, error)
+        ):
             self.ledger.requests.add(unique)
             held.hold(HeldReply(unique, opcode, node, pid, error, payload))
             if signalled:
-                self._signalled.add(unique, opcode, pid)
+                self._signalled.add(unique, opcode, pid, is_held=True)
             if opcode == p.GETATTR and node == ROOT:
                 self.root_stats.watch(unique, pid)
         else:

@@ -552,6 +552,65 @@ async def test_a_completed_operation_is_not_reported_as_interrupted(
     assert [(await kernel.answer())[:2] for _ in range(2)] == [(made, 0), (locked, 0)]
 
 
+def flush_body(handle: int, owner: int) -> bytes:
+    return struct.pack("=QIIQ", handle, 0, 0, owner)
+
+
+@while_frozen
+async def test_only_a_close_that_ends_a_lock_is_held(kernel: Kernel, may: list[bool], killed: Killed) -> None:
+    (node, handle), (locked, locking) = await create(kernel, b"file"), await create(kernel, b"locked")
+    assert (await kernel.ask(p.SETLKW, lock_body(locking, 1), node=locked))[0] == 0
+    may[0] = False
+    held = kernel.send(p.FLUSH, flush_body(locking, 1), node=locked, pid=7)
+    passing = [
+        kernel.send(p.FLUSH, flush_body(handle, 2), node=node),
+        kernel.send(p.RELEASE, flush_body(handle, 0), node=node),
+    ]
+    assert [(await asyncio.wait_for(kernel.answer(), 3))[:2] for _ in passing] == [(unique, 0) for unique in passing]
+    assert [(each.request, each.pid) for each in kernel.session.requests.listed()] == [("FLUSH", 7)]
+    killed.pids.add(7)
+    interrupt(kernel, held)
+    assert (await kernel.answer())[:2] == (held, errno.EINTR)
+
+
+@while_frozen
+async def test_the_close_of_unsynced_changes_is_held(kernel: Kernel, may: list[bool], killed: Killed) -> None:
+    (node, handle), (changed, changing) = await create(kernel, b"file"), await create(kernel, b"changed")
+    kernel.session.operations.watch(mock.Mock(unsynced=lambda each: int(each == changing), path=lambda _: ([], False)))
+    may[0] = False
+    held = kernel.send(p.FLUSH, flush_body(changing, 1), node=changed, pid=os.getpid())
+    assert await kernel.ask(p.FLUSH, flush_body(handle, 1), node=node) == (0, b"")
+    may[0] = True
+    assert (await kernel.answer())[:2] == (held, 0)
+
+
+@while_frozen
+async def test_the_open_of_a_killed_caller_leaves_no_handle(kernel: Kernel, may: list[bool], killed: Killed) -> None:
+    node, handle = await create(kernel, b"file")
+    may[0] = False
+    killed.pids.add(7)
+    for opcode, opened in ((p.OPEN, node), (p.OPENDIR, 1)):
+        asked = kernel.send(opcode, struct.pack("=II", os.O_RDONLY, 0), node=opened, pid=7)
+        await kernel.held(1)
+        interrupt(kernel, asked)
+        assert (await asyncio.wait_for(kernel.answer(), 3))[:2] == (asked, errno.EINTR)
+    assert [*kernel.session.operations.opened] == [handle]
+
+
+@while_frozen
+async def test_a_close_that_still_ends_its_locks_is_not_cancelled(
+    kernel: Kernel, may: list[bool], killed: Killed
+) -> None:
+    node, handle = await create(kernel, b"file")
+    kernel.filesystem.gate("flush")
+    killed.pids.add(7)
+    interrupt(kernel, asked := kernel.send(p.FLUSH, flush_body(handle, 1), node=node, pid=7))
+    assert await kernel.silent()
+    may[0] = False
+    kernel.filesystem.open_gate("flush")
+    assert (await kernel.answer())[:2] == (asked, errno.EINTR)
+
+
 @while_frozen
 async def test_an_interrupted_wait_ends_although_replies_are_held(
     kernel: Kernel, may: list[bool], killed: Killed
@@ -690,6 +749,16 @@ def test_plant_held_answers_leave_at_the_next_look(patch: pytest.MonkeyPatch) ->
         self.may_reply = may_reply
 
     patch.setattr(HeldReplies, "_poll", poll)
+
+
+@caught_by("FUSE-42", test_only_a_close_that_ends_a_lock_is_held)
+def test_plant_each_close_waits_for_the_lease(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(HeldReplies, "let_pass", lambda self, unique: None)
+
+
+@caught_by("FUSE-43", test_the_open_of_a_killed_caller_leaves_no_handle)
+def test_plant_an_open_counts_as_a_change(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr("corral.fuse.interrupts._REPLACEABLE", frozenset({p.FLUSH}))
 
 
 @caught_by("FUSE-4", test_the_references_of_a_reply_that_the_kernel_refused_are_returned)

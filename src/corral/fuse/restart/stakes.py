@@ -217,3 +217,9 @@ class Stakes:
 
     def has_locks(self, node: int) -> bool:
         return node in self._locking
+
+    def is_locking(self, node: int, handle: int) -> bool:
+        return handle in self._locking.get(node, ())
+
+    def is_unsynced(self, handle: int) -> bool:
+        return self._durability is not None and self._durability.unsynced(handle) > 0
