@@ -15,7 +15,6 @@ import logging
 import os
 import pwd
 import re
-import resource
 import signal
 import sys
 from collections.abc import Awaitable, Iterable, Mapping
@@ -61,6 +60,7 @@ from corral.real.installation import DEFAULT_SOCKET, PURE_PYTHON, local_node_of,
 from corral.real.net.interfaces import datagram_max, mtu_between
 from corral.real.pki.certificate import ends_of, load_certificate
 from corral.real.pki.identity import NodeCertificate
+from corral.real.proc.inherited import remaining_state, shed_inherited_state
 from corral.real.proc.process import machine_id, start_time
 from corral.real.run import StoppedByBug, run
 from corral.real.watchdog import RealMachine
@@ -69,7 +69,6 @@ from corral.real.world import RealWorld
 RESTART_SECONDS: Final = 0.5  # between the end of a lock service and the start of the next
 RESTART_SECONDS_MAX: Final = 30.0
 VOTE_SECONDS: Final = 25 * 60  # A shutdown keeps the vote at most so long, because systemd switches off at 30 min.
-DESCRIPTORS: Final = 8192  # as in the unit of systemd
 WEB_USER: Final = "corral-web"
 # This is decided at the start, because an upgrade replaces the files while corrald runs. A checkout does not count.
 RUNS_UNCOMPILED: Final = Path(__file__).parents[2].name in ("site-packages", "dist-packages") and not compiled()
@@ -415,14 +414,6 @@ async def _supervise(argv: list[str], node: Node) -> None:
         pause = min(2 * pause, RESTART_SECONDS_MAX)
 
 
-def raise_limits() -> None:
-    """Each program that uses the lock service takes two descriptors, and a shell allows 1,024."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = DESCRIPTORS if hard == resource.RLIM_INFINITY else min(hard, DESCRIPTORS)
-    if soft != resource.RLIM_INFINITY and soft < wanted:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
-
-
 def fail(sentence: str, status: int) -> NoReturn:
     print(printable(f"corrald: {sentence}"), file=sys.stderr)  # noqa: T201
     sys.exit(status)
@@ -439,6 +430,7 @@ def _require_lock_manager(name: str, table: Mapping[str, Any]) -> None:
 
 def main(argv: list[str] | None = None) -> None:
     arguments = parse_arguments(argv)
+    restarting.make_paths_absolute(arguments)
     if not __debug__:
         fail("it does not run under python -O, because its assertions prevent writes of a faulty node; omit -O", 1)
     try:
@@ -459,8 +451,10 @@ def main(argv: list[str] | None = None) -> None:
     except OSError as error:
         fail(f"the state directory {arguments.state} cannot be created: {error.strerror or error}", 1)
     signal.signal(signal.SIGHUP, signal.SIG_IGN)  # A node that has not started needs no restart.
-    raise_limits()
+    shed_inherited_state()
     systemd.start_logging("corrald", cluster=config.name, node=number)
+    if remaining := remaining_state():
+        log.info("%s", remaining)
     if arguments.group is not None:
         join(arguments.group)
     lock_service = None

@@ -1,5 +1,6 @@
 """Starts the installed version of corrald in place of this one, and finds out what systemd means by a SIGTERM."""
 
+import argparse
 import asyncio
 import contextlib
 import logging
@@ -60,11 +61,22 @@ async def _run(argv: Sequence[str], seconds: float) -> Ran:
 # --- the installed version -------------------------------------------------------------------------------------------
 
 
+def make_paths_absolute(arguments: argparse.Namespace) -> None:
+    """corrald leaves its working directory, so its restart needs these paths too. The last of two options counts."""
+    with contextlib.suppress(FileNotFoundError):  # If that directory was removed, each use of such a path reports it.
+        sys.argv[0] = os.path.abspath(sys.argv[0])
+        for name, path in vars(arguments).items():
+            if isinstance(path, Path) and not path.is_absolute():
+                setattr(arguments, name, path.absolute())
+                for words in (sys.argv, sys.orig_argv):
+                    words.append(f"--{name}={path.absolute()}")
+
+
 def _command() -> list[str]:
     """Returns the command line of this process. A script is started itself, because it names its interpreter, and gives
     the process its name."""
     is_script = sys.modules["__main__"].__spec__ is None and os.access(sys.argv[0], os.X_OK)
-    return [os.path.abspath(sys.argv[0]), *sys.argv[1:]] if is_script else [sys.executable, *sys.orig_argv[1:]]
+    return [*sys.argv] if is_script else [sys.executable, *sys.orig_argv[1:]]
 
 
 async def try_installed(lock_managers: list[str]) -> None:

@@ -62,6 +62,7 @@ from corral.real.disk.blockdevices import device_number
 from corral.real.disk.device import RealDisk
 from corral.real.disk.hostfiles import mounted_disk
 from corral.real.pki.certificate import load_certificate
+from corral.real.proc.inherited import remaining_state, shed_inherited_state
 from corral.real.proc.resident import stay_in_memory
 from corral.real.run import StoppedByBug, run, shutdown_signals
 from corral.real.world import RealWorld
@@ -248,7 +249,8 @@ async def _serve(
         if learns_root:
             mounted.learn_root()
         log.info("mounted %s on %s", device, mountpoint)
-        if shortcoming := stay_in_memory():  # This repetition only gets the sentence, which must not precede an error.
+        # This repetition only gets the sentence, which must not precede an error.
+        for shortcoming in filter(None, (stay_in_memory(), remaining_state())):
             log.info("%s", shortcoming)
         asyncio.get_running_loop().add_signal_handler(signal.SIGUSR1, _log_waiting, mounted, native)
         ends = [withdrawn] if participant is None else [participant.lost, withdrawn]
@@ -557,6 +559,8 @@ def serve_here(
     learns_root: bool = False,
 ) -> None:
     """Serves a mount in this process. Raises ClusterError when it cannot continue."""
+    socket = socket and os.path.abspath(socket)
+    shed_inherited_state()
     stay_in_memory()
     paths = None if succession is None and standalone.is_standalone(device, options) else answer_to(SETTINGS, socket)
     certificate = None if paths is None else load_certificate(paths.certificates, paths.node)
