@@ -30,6 +30,7 @@ EVERY_TEST_READS = ("pyproject.toml", TOP, CONFTEST, FORKS, *NAMESPACES)
 EXERCISED = {
     PROCESSES: (CLI, "src/corral/corrald/main.py"),
     ("tests/installed/", "tests/san/", "tests/released/", "tests/integration/install/", "tests/unit/cli/"): ("src/",),
+    ("tests/unit/test_kernel_copies.py",): ("src/",),
     ("tests/integration/machines.py", "tests/integration/pages.py", "tests/integration/cluster/test_docs.py"): (
         "src/",
     ),
