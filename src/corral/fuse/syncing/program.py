@@ -46,7 +46,7 @@ _LOOP_SET_STATUS64: Final = 0x4C04
 _LOOP_CONFIGURE: Final = 0x4C0A  # Linux has it since 5.8.
 _LOOP_CTL_GET_FREE: Final = 0x4C82
 _LO_FLAGS_AUTOCLEAR: Final = 4
-_LOOP_INFO: Final = struct.Struct("=52xI63s113x")  # These are lo_flags and lo_file_name of struct loop_info64.
+_LOOP_INFO: Final = struct.Struct("=52xI64s112x")  # These are lo_flags and lo_file_name of struct loop_info64.
 _LOOP_CONFIG: Final = struct.Struct("=II232s64x")  # These are fd, block_size and info of struct loop_config.
 
 # These are the parts of <linux/fuse.h> that one file with a fixed content needs.
@@ -169,7 +169,7 @@ class Server:
 
 def attach(file: int, mountpoint: str) -> int:
     """Returns a descriptor of a new loop device on a file. The device vanishes with its last user. Raises OSError."""
-    info = _LOOP_INFO.pack(_LO_FLAGS_AUTOCLEAR, b"sync of " + os.fsencode(mountpoint))
+    info = _LOOP_INFO.pack(_LO_FLAGS_AUTOCLEAR, b"sync of " + os.fsencode(mountpoint))  # The kernel cuts the name.
     with open(LOOP_CONTROL, "rb") as control, open(f"/proc/self/fd/{file}", "r+b", buffering=0) as backing:
         for _ in range(ATTACH_TRIES):
             device = os.open(f"/dev/loop{fcntl.ioctl(control, _LOOP_CTL_GET_FREE)}", os.O_RDWR)
