@@ -20,6 +20,7 @@ mount -t proc none /proc
 mount -t sysfs none /sys
 mount -t tmpfs none /run
 insmod /usr/lib/uml/modules/$(uname -r)/kernel/fs/fuse/fuse.ko
+insmod /usr/lib/uml/modules/$(uname -r)/kernel/drivers/block/loop.ko
 ip link set lo up
 cd {shlex.quote(str(usermode.ROOT))}
 TMPDIR=/run {shlex.quote(sys.executable)} -m tests.clones.story /dev/ubda /run/cluster {USER_MODE_HOSTS} {CLONES} ||

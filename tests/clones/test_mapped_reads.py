@@ -19,6 +19,7 @@ mount -t proc none /proc
 mount -t sysfs none /sys
 mount -t tmpfs none /run
 insmod /usr/lib/uml/modules/$(uname -r)/kernel/fs/fuse/fuse.ko
+insmod /usr/lib/uml/modules/$(uname -r)/kernel/drivers/block/loop.ko
 cd {shlex.quote(str(usermode.ROOT))}
 TMPDIR=/run {shlex.quote(sys.executable)} -m tests.support.real.mappedreads /dev/ubda /run/mnt {CASES}
 """

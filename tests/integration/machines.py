@@ -49,9 +49,11 @@ cd "$DIRECTORY"
 mount -t overlay overlay -o "lowerdir=$SYSTEM,upperdir=upper,workdir=work" root
 cd root
 mount -t tmpfs -o mode=755 tmpfs dev
-for each in null zero full random urandom tty fuse; do cp -a "/dev/$each" dev; done
+for each in null zero full random urandom tty fuse loop-control; do cp -a "/dev/$each" dev; done
 # The same inode everywhere, because processes on one kernel detect each other by locks on the device.
 for each in $DEVICES; do : > "dev/$each"; mount --bind "/dev/$each" "dev/$each"; done
+# Unlike devtmpfs, this directory does not get the loop devices that mounts make later.
+for each in $(seq 0 63); do [ -e "dev/loop$each" ] || mknod "dev/loop$each" b 7 "$each"; done
 mkdir -p dev/pts dev/shm dev/net .{BY_ID}
 mknod dev/net/tun c 10 200
 mount -t devpts -o newinstance,ptmxmode=0666 devpts dev/pts

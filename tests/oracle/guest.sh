@@ -53,6 +53,7 @@ if [ -n "$STORY" ]; then
     export TMPDIR=/run/disk PYTHONPATH="$ROOT:$ROOT/src"
     mkdir $TMPDIR
     mount /dev/ubda $TMPDIR && insmod "$modules/fs/fuse/fuse.ko" || stop 'cannot mount the disk or load FUSE'
+    insmod "$modules/drivers/block/loop.ko" || stop 'cannot load the loop module'
     cd $TMPDIR
     "$PYTHON" -m tests.oracle.stories "$STORY" > "/mnt/story.$NODE.log" 2>&1 < /dev/null && stop done
     stop "the story failed: story.$NODE.log"

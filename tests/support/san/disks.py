@@ -114,7 +114,7 @@ def services(node: int) -> dict[str, str]:
     parts = {
         "rig-modules": (
             "Before=sysinit.target iscsid.service multipathd.service systemd-udevd.service",
-            f"{ONCE}ExecStart=modprobe -a fuse sd_mod sg iscsi_tcp dm-multipath dm-service-time\n"
+            f"{ONCE}ExecStart=modprobe -a fuse loop sd_mod sg iscsi_tcp dm-multipath dm-service-time\n"
             "ExecStart=modprobe softdog nowayout=0",
         ),
         "rig-shell": ("", "ExecStart=/etc/rig/shell.sh listen\nKillMode=process"),
