@@ -198,6 +198,39 @@ def other_tools(host: Host) -> None:
 
 
 @step
+def dirty_pressure(host: Host) -> None:
+    """The machine is at its limit of dirty pages, and the mount holds them."""
+    limits = [Path(f"/proc/sys/vm/{name}") for name in ("dirty_background_bytes", "dirty_bytes")]
+    for limit, size in zip(limits, (1 << 18, 1 << 20), strict=True):
+        limit.write_text(str(size))
+    with (host.path / "large").open("w+b") as file:
+        file.truncate(8 << 20)
+        with mmap.mmap(file.fileno(), 0) as pages:
+            filling = threads.submit(pages.write, os.urandom(8 << 20))
+            while not filling.done():
+                content = host.write()
+                assert in_time(host.syncfs) == 0
+                assert host.has(content)
+            in_time(sync)
+            assert host.has(pages[-16:])
+    for name, percent in (("dirty_background_ratio", 10), ("dirty_ratio", 20)):
+        Path(f"/proc/sys/vm/{name}").write_text(str(percent))
+
+
+@step
+def end_of_container(host: Host) -> None:
+    """The last user of the mount is a process in another mount namespace, which is killed."""
+    with subprocess.Popen(["unshare", "--mount", "sh", "-c", "echo; exec sleep 999"], stdout=subprocess.PIPE) as user:
+        user.stdout.readline()
+        content = host.write()
+        host.unmount()
+        user.kill()
+    assert host.has(content)
+    host.require_nothing_left()
+    host.mount()
+
+
+@step
 def stopped_helpers(host: Host) -> None:
     for name in (SERVER_NAME, HOLDER_NAME):
         content = host.write()

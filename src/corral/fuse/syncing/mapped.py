@@ -12,6 +12,8 @@ from typing import Final, final
 
 from corral.fuse.session import Session
 
+FILES_AT_ONCE: Final = 8  # Each takes one of the threads that the hand-over of a file needs too.
+
 
 @final
 class MappedPages:
@@ -30,7 +32,11 @@ class MappedPages:
 
     async def _write_back(self) -> None:
         async with self.turn:
-            files = self._files()
-            written = await asyncio.gather(*map(self._session.notifier.write_pages, files))
-            if left := [file for file, is_written in zip(files, written, strict=True) if not is_written]:
+            files, left = iter(self._files()), list[int]()
+
+            async def write() -> None:
+                left.extend([file for file in files if not await self._session.notifier.write_pages(file)])
+
+            await asyncio.gather(*(write() for _ in range(FILES_AT_ONCE)))
+            if left:
                 await self._session.write_back(left)
