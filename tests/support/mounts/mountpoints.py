@@ -22,6 +22,7 @@ from corral.fuse.mounttable import SUBTYPE, MountEntry
 from corral.fuse.restart import takeover
 from corral.fuse.restart.backlog import head_of
 from corral.fuse.restart.ledger import MINOR, Ledger
+from corral.fuse.syncing.mapped import MappedPages
 from corral.gfs.cache.restartstate import RestartState
 from corral.ipc.control import MountRequest, ParticipantKind
 from corral.ipc.restart import RESTART
@@ -183,11 +184,12 @@ class Server:
         kernel.server = self
         takeover.watch_durability(session, native.filesystem.durability)
         takeover.resume(session, backlog)
-        hand_over = self.hand_over_service = HandOver(native.restarting, session, self, GRACE_S)
+        mounted = Mount(session, MountEntry(0, PATH, SUBTYPE, DEVICE))
+        pages = MappedPages(session, native.filesystem.durability.mapped)
+        hand_over = self.hand_over_service = HandOver(native.restarting, mounted, self, pages, GRACE_S)
         hand_over.begun.add_done_callback(lambda _: point.reach("begun"))
         participant.answers[RESTART] = hand_over
         point.reach("serving")
-        mounted = Mount(session, MountEntry(0, PATH, SUBTYPE, DEVICE))
         return await serving._until_over(world, mounted, native, [participant.lost, withdrawn], self, hand_over)
 
     def _watch(self, native: NativeMount, session: SimSession) -> None:
