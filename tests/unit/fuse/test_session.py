@@ -573,6 +573,7 @@ async def test_only_a_close_that_ends_a_lock_is_held(kernel: Kernel, may: list[b
     assert (await kernel.answer())[:2] == (held, errno.EINTR)
 
 
+@pytest.mark.interpreted
 @while_frozen
 async def test_the_close_of_unsynced_changes_is_held(kernel: Kernel, may: list[bool], killed: Killed) -> None:
     (node, handle), (changed, changing) = await create(kernel, b"file"), await create(kernel, b"changed")

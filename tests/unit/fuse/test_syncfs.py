@@ -70,6 +70,7 @@ def test_destroy_needs_no_lease():
     asyncio.run(asyncio.wait_for(story(), 60))
 
 
+@pytest.mark.interpreted
 def test_a_sync_of_the_mount_begins_with_the_mapped_pages():
     """The pages of file 8 cannot be written by an fsync, so they are dropped."""
     steps = []
