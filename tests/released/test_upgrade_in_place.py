@@ -85,11 +85,15 @@ def test_a_new_process_takes_a_mount_over_with_its_files_and_locks(cluster: Clus
 
 
 def test_both_versions_find_the_mixed_cluster_healthy_and_use_its_datastore(cluster: Cluster) -> None:
-    def is_healthy(version: Version, node: int) -> bool:
-        return not version.json("health", accept=(0, 1, 2), CORRAL_SOCKET=cluster.socket(node))["checks"]
+    """A mount of root that has outlived the upgrade of its host has a dirty block for sync, but not for syncfs."""
 
-    for version, node in ((PRESENT, OLD), (cluster.old, RESTARTED)):
-        until(partial(is_healthy, version, node), f"a healthy cluster, as {version.name} sees it on node {node}")
+    def has_checks(version: Version, node: int, expected: set[tuple[str, str]]) -> bool:
+        checks = version.json("health", accept=(0, 1, 2), CORRAL_SOCKET=cluster.socket(node))["checks"]
+        return {(each["code"], each["cause"].rpartition(": ")[2].partition(",")[0]) for each in checks} == expected
+
+    impaired = {("SYNC_IMPAIRED", "syncfs does nothing there")} if os.geteuid() == 0 else set()
+    for version, node, expected in ((PRESENT, OLD, impaired), (cluster.old, RESTARTED, set())):
+        until(partial(has_checks, version, node, expected), f"the health that {version.name} sees on node {node}")
     if cluster.release != V0_2:
         Path(f"{cluster.mount(RESTARTED)}-vms/greeting").write_text("hello")
         assert Path(f"{cluster.mount(OLD)}-vms/greeting").read_text() == "hello"

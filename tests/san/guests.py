@@ -217,7 +217,7 @@ def upgraded(stage: Stage) -> None:
     assert "2 nodes upgraded" in stage.corral.operate("upgrade")
     stage.expect_words(1, "health", "corral-guests has .* which kills guests")
     rig.run(1, f"systemctl try-restart {UNIT}", 120)
-    stage.expect_words(1, "health", r"^HEALTH_WARNING: NOT_CHECKED \(node 2\)$")
+    stage.expect_words(1, "health", r"^HEALTH_WARNING: SYNC_IMPAIRED \([^)]*\); NOT_CHECKED \(node 2\)$")
     assert running_on(stage) == before
     rig.run(1, "corral guest migrate web 2; corral guest migrate web 1", 600)
     # libvirt rewrites the XML in a migration, and the released service forgets that the former text was recorded.
