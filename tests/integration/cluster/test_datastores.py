@@ -293,7 +293,7 @@ def test_the_tools_show_the_space_and_the_latency_of_images(local, tmp_path):
     (home / "private").mkdir(0o700)
     for name in ("web.raw", "private/mail.raw"):
         command("gfs", "clone", str(home / "template.raw"), str(home / name))
-    os.sync()
+    subprocess.run(["sync", home], check=True)
     arguments = ["qemu-system", "-c", GUEST, "-name", "guest=web,,shop,debug-threads=on", place(local, 2) / "web.raw"]
     with subprocess.Popen(arguments, executable=os.path.realpath(sys.executable), stdout=subprocess.PIPE) as guest:
         try:

@@ -248,7 +248,8 @@ def test_the_option_lost_ends_a_container_with_its_disk_and_frees_the_loop_devic
     image = cluster.mount(1) / "container.raw"
     subprocess.run(["setsid", "-w", "mkfs.ext4", "-q", image, "4M"], check=True, capture_output=True)
     monitor, idle = cluster.puppet(1, "setsid", "unshare", "--mount"), cluster.puppet(1)
-    monitor(f"subprocess.run(['mount', '-o', 'loop', 'container.raw', '{tmp_path}'], check=True); os.sync()")
+    assert monitor(f"subprocess.call(['mount', '-o', 'loop', 'container.raw', '{tmp_path}'])") == 0
+    assert monitor(f"subprocess.call(['sync', '--file-system', '{tmp_path}'])") == 0
     first = f"import os, sys; os.chroot('{tmp_path}'); os.chdir('/'); print(flush=True); sys.stdin.read()"
     monitor(f"first = subprocess.Popen([sys.executable, '-c', {first!r}], stdin=-1, stdout=-1); first.stdout.read(1)")
     assert "the loop device /dev/loop" in named(users_of(str(cluster.mount(1))))

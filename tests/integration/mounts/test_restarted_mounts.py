@@ -105,7 +105,7 @@ def test_open_files_mappings_locks_and_directories_outlive_a_restart(cluster, tm
             assert other("fcntl.lockf(f, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, 110)") is None
             assert other("os.pread(f, 2, 0)") == b"mx"
             other("os.unlink('a/there'); os.pwrite(f, b'o', 4096); open('a/log', 'a').write('2')")
-            other("[open(f'a/fill{n}', 'w').write('z' * 5000) for n in range(50)] and os.sync()")
+            other("[open(f'a/fill{n}', 'w').write('z' * 5000) for n in range(50)] and os.fsync(os.open('.', 0))")
         assert holder.result() == 6
         assert holder("(m[:17], m[4096], os.lseek(f, 0, 1))") == (b"m" + b"x" * 9 + b"duringx", ord("o"), 16)
         assert holder("os.pread(g, 9000, 0) == os.pread(here, 9000, 0) == b'y' * 5000") is True
