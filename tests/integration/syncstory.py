@@ -31,6 +31,7 @@ from tests.support.real.stories import Mounted, until
 
 PASSED = "all syncs have kept their promise"
 SECONDS = 90  # No call may take longer, however slow the machine is.
+START_SECONDS = 600  # Python starts slowly in user mode, above all beside other tests.
 DETECT = 6
 EARLY_S = 0.3  # A call that must wait is watched for so long.
 MEMORY_MAX = 20 << 20
@@ -88,6 +89,9 @@ class Host:
 
     def __init__(self, directory: Path) -> None:
         self.nodes = Mounted(directory, nodes=2, size=100 << 20, detect=DETECT, options="noidlecommit")
+        for node in (1, 2):
+            self.nodes.start(node)
+        self.nodes.cluster.wait_ready((1, 2), START_SECONDS)
         self.nodes.restore()
         self.nodes.cluster.mounts.unmount(2)
         self.path = self.nodes.mount(1)
