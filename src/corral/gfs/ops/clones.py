@@ -12,6 +12,7 @@ has all of that, it is empty, also after an error or a crash.
 
 from contextlib import suppress
 from errno import EBADF, EFBIG, EINVAL, EOPNOTSUPP
+from functools import partial
 from typing import Any, Final, final
 
 from corral.api.gfs import CLONE_MIN, O_ACCMODE, O_DSYNC, O_RDONLY, O_RDWR, O_SYNC
@@ -96,20 +97,24 @@ class Clones:
 
     async def clone_whole(self, source: int, target: int, *, kill_suidgid: bool) -> int:
         reader, writer = self._open_whole(source, target)
-        volume, original, clone = self._volume, reader.inode, writer.inode
-        async with self._content.promises.cloning(original):
-            with await volume.changes.enter():
-                await self._empty_if_lost(writer)
-                await self._hold_whole(original, clone)
-                try:
-                    await self._fill(original, writer, kill_suidgid)
-                    size, shown = clone.size, self._show(clone)
-                finally:
-                    self._drop(original, clone)
+        share = partial(self._share_whole, reader.inode, writer, kill_suidgid)
+        size, shown = await self._content.promises.cloning(reader.inode, share)
         if shown is not None:
             await shown
         await self._sync_as_opened(writer)
         return size
+
+    async def _share_whole(self, original: Inode, writer: OpenHandle, kill_suidgid: bool) -> tuple[int, Any]:
+        """Returns the size of the clone, and the result of `_show`."""
+        clone = writer.inode
+        with await self._volume.changes.enter():
+            await self._empty_if_lost(writer)
+            await self._hold_whole(original, clone)
+            try:
+                await self._fill(original, writer, kill_suidgid)
+                return clone.size, self._show(clone)
+            finally:
+                self._drop(original, clone)
 
     def _open_whole(self, source: int, target: int) -> tuple[OpenHandle, OpenHandle]:
         reader, writer = self._open_files(source, target)
@@ -246,12 +251,14 @@ class Clones:
         if not reader.inode.write_opens:  # Each step would take the file from a writer on another node.
             return True
         await self._content.releases.release(reader.inode)  # Otherwise the first hold would stop the guest for that.
-        async with self._content.promises.cloning(reader.inode):
-            for _ in range(CALL_HOLDS):
-                with await self._volume.changes.enter():
-                    await self._empty_if_lost(writer)
-                    if await self._prepare(reader.inode, writer):
-                        return True
+        return await self._content.promises.cloning(reader.inode, partial(self._prepare_in_turns, reader.inode, writer))
+
+    async def _prepare_in_turns(self, source: Inode, writer: OpenHandle) -> bool:
+        for _ in range(CALL_HOLDS):
+            with await self._volume.changes.enter():
+                await self._empty_if_lost(writer)
+                if await self._prepare(source, writer):
+                    return True
         return False
 
     async def _prepare(self, source: Inode, writer: OpenHandle) -> bool:
@@ -310,7 +317,6 @@ class Clones:
     async def clone(
         self, source: int, source_offset: int, target: int, target_offset: int, length: int, *, kill_suidgid: bool
     ) -> int:
-        volume = self._volume
         reader, writer = self._open_files(source, target)
         if min(source_offset, target_offset, length) < 0:
             raise OSError(EINVAL, "impossible range")
@@ -321,20 +327,28 @@ class Clones:
             raise _unshared(f"an offset is not a multiple of {BLOCK}")
         if reader.inode.number == writer.inode.number:
             raise _unshared("source and target are the same file")
-        async with self._content.promises.cloning(reader.inode, min(source_offset, SIZE_MAX), min(length, SIZE_MAX)):
-            with await volume.changes.enter():
-                await self._enable()
-                await self._hold(reader.inode, writer.inode)
-                try:
-                    length = await self._shareable(reader.inode, source_offset, writer.inode, target_offset, length)
-                    if kill_suidgid:
-                        clear_suidgid(writer.inode)
-                        volume.touch(writer.inode)
-                    shared = await self._clone_held(reader.inode, source_offset, writer.inode, target_offset, length)
-                finally:
-                    self._drop(reader.inode, writer.inode)
+        share = partial(
+            self._share_range, reader.inode, source_offset, writer.inode, target_offset, length, kill_suidgid
+        )
+        place = min(source_offset, SIZE_MAX), min(length, SIZE_MAX)
+        shared = await self._content.promises.cloning(reader.inode, share, *place)
         await self._sync_as_opened(writer)
         return shared
+
+    async def _share_range(
+        self, source: Inode, source_offset: int, target: Inode, target_offset: int, length: int, kill_suidgid: bool
+    ) -> int:
+        with await self._volume.changes.enter():
+            await self._enable()
+            await self._hold(source, target)
+            try:
+                length = await self._shareable(source, source_offset, target, target_offset, length)
+                if kill_suidgid:
+                    clear_suidgid(target)
+                    self._volume.touch(target)
+                return await self._clone_held(source, source_offset, target, target_offset, length)
+            finally:
+                self._drop(source, target)
 
     def _require_enough(self, length: int) -> None:
         if length < self.least:

@@ -16,10 +16,10 @@ Invariants:
 """
 
 from collections import Counter
-from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, contextmanager, suppress
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, suppress
 from errno import ENOSPC
-from typing import Final, final
+from typing import Final, TypeVar, final
 
 from corral.api.mappings import Unpromised
 from corral.base.errors import ClusterError
@@ -34,6 +34,8 @@ from corral.gfs.space.allocation import NO_ROOM, Allocation
 from corral.gfs.space.deposits import Deposits
 from corral.gfs.space.escrow import STEP_MAX
 from corral.gfs.space.shortage import PATIENCE, PAUSE_MIN
+
+T = TypeVar("T")
 
 RESERVE: Final = 256  # blocks, as many as one READ fills
 PROMISED_MAX: Final = 2 << 20  # A mount recalls its promises beyond 8 GiB,
@@ -225,22 +227,21 @@ class Promises:
             inode.has_unpromised = True
             inode.promised.ended()
 
-    @asynccontextmanager
-    async def cloning(self, source: Inode, offset: int = 0, length: int = 0) -> AsyncIterator[None]:
-        """Encloses a call that shares blocks of a file, outside the gate and the glocks. The kernel drops the pages of
+    async def cloning(self, source: Inode, share: Callable[[], Awaitable[T]], offset: int = 0, length: int = 0) -> T:
+        """Runs a call that shares blocks of a file, outside the gate and the glocks. The kernel drops the pages of
         this range first, and each page that it reads until the end gets a promise. `length` 0 means all."""
         if self._kernel.notifier is None:
-            yield
-            return
+            return await share()
         promised = self._of(source)
         promised.clones += 1
         source.has_unpromised = True
         try:
             await self._drop_mapped(source, promised, offset, length)
-            yield
+            result = await share()
             if promised.was_written:
                 promised.was_written = promised.clones > 1
                 await self._drop_mapped(source, promised, offset, length)
+            return result
         finally:
             promised.clones -= 1
             source.has_unpromised |= not source.mappable
