@@ -180,6 +180,7 @@ def test_a_node_that_is_left_out_does_not_remove_the_key_of_a_newcomer_under_its
 @caught_by("CMAN-27", test_a_node_that_is_left_out_does_not_remove_the_key_of_a_newcomer_under_its_last_lease)
 def test_plant_a_new_key_is_removed_without_a_key_round(patch):
     rewrite(patch, Keeper, "_secure", "await self.site.consult(view)", "pass")
+    rewrite(patch, Keeper, "_announce", "await self.site.aborts(view)", "pass")  # It also waits for all members.
 
 
 @pytest.mark.parametrize("others", [["n1", "n2", "n3", "n4"], ["n2"]])
