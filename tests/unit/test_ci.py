@@ -30,7 +30,7 @@ def run(*command: object, cwd: Path = ROOT, **variables: str) -> "subprocess.Com
 COLLECT = """import json, sys, pytest
 for arguments in json.loads(sys.argv[1]):
     print("next selection", flush=True)
-    assert pytest.main([*arguments, "--collect-only", "-n", "0", "--dist", "no"]) == 0
+    assert pytest.main([*arguments, "--collect-only", "--assert=plain", "-n", "0", "--dist", "no"]) == 0
 """
 
 
