@@ -12,6 +12,8 @@ import errno
 import json
 import mmap
 import os
+import random
+import shutil
 import signal
 import subprocess
 import sys
@@ -22,9 +24,10 @@ from pathlib import Path
 
 from corral.fuse import mounting
 from corral.fuse.mounttable import BLOCK_SUBTYPE, mounted_at
-from corral.fuse.servername import GUARDIAN
+from corral.fuse.servername import GUARDIAN, is_of_mount
 from corral.fuse.syncing.program import HOLDER_NAME, SERVER_NAME
-from corral.mount import servers
+from corral.mount import images, servers
+from corral.real import syscalls
 from corral.real.proc import procfs
 from tests.integration.commands import command
 from tests.support.real.stories import Mounted, until
@@ -196,6 +199,8 @@ def other_tools(host: Host) -> None:
     device = f"/dev/{loop_devices()[0]}"
     for words in (["losetup", "-D"], ["blockdev", "--flushbufs", device], ["blkid", "-p", device]):
         subprocess.run(words, timeout=SECONDS, check=False)
+    if shutil.which("pvs"):
+        subprocess.run(["pvs", "--config", "devices/pv_min_size=0"], timeout=SECONDS, check=False)
     subprocess.run(["dd", f"if={device}", "of=/dev/null", "bs=4096", "iflag=direct"], timeout=SECONDS, check=True)
     Path("/proc/sys/vm/drop_caches").write_text("3")
     host.require_both()
@@ -222,6 +227,24 @@ def dirty_pressure(host: Host) -> None:
 
 
 @step
+def memory_pressure(host: Host) -> None:
+    """A program takes the rest of the memory again and again, until the kernel kills it. A file has most of the memory,
+    because a process in user mode cannot map so many pages."""
+    helpers, ballast = named(SERVER_NAME) + named(HOLDER_NAME), syscalls.memfd_create("ballast")
+    available = int(Path("/proc/meminfo").read_text().partition("MemAvailable:")[2].split()[0]) << 10
+    os.posix_fallocate(ballast, 0, available - (80 << 20))
+    for _ in range(2):
+        with subprocess.Popen(["choom", "-n", "1000", "tail", "/dev/zero"]) as greedy:
+            while greedy.poll() is None:
+                content = host.write()
+                assert in_time(host.syncfs) == 0
+                assert host.has(content)
+        assert greedy.returncode == -signal.SIGKILL
+    os.close(ballast)
+    assert helpers == named(SERVER_NAME) + named(HOLDER_NAME)
+
+
+@step
 def end_of_container(host: Host) -> None:
     """The last user of the mount is a process in another mount namespace, which is killed."""
     with subprocess.Popen(["unshare", "--mount", "sh", "-c", "echo; exec sleep 999"], stdout=subprocess.PIPE) as user:
@@ -232,6 +255,37 @@ def end_of_container(host: Host) -> None:
     assert host.has(content)
     host.require_nothing_left()
     host.mount()
+
+
+@step
+def last_in_its_namespace(host: Host) -> None:
+    """The mount has a mount namespace of its own, as in a container. The last process in it makes the unmount."""
+    disk, place = host.nodes.layout.root / "alone.img", host.nodes.layout.root / "alone"
+    place.mkdir()
+    mount = [sys.executable, "-m", "corral.cli.main", "gfs", "mount", "-o", "lockproto=lock_nolock", disk, place]
+    devices, outside = loop_devices(), os.readlink("/proc/self/ns/mnt")
+
+    def inside() -> dict[str, int]:
+        found = {}
+        for pid in procfs.pids():
+            with contextlib.suppress(FileNotFoundError):
+                name = procfs.name_of(pid).decode().partition(":")[0]
+                if name.startswith("corral") and os.readlink(f"/proc/{pid}/ns/mnt") != outside:
+                    found[name] = pid
+        return found
+
+    for last in ("corral", GUARDIAN, SERVER_NAME):
+        disk.unlink(missing_ok=True)
+        images.mkfs(disk, 32 << 20, cluster="local", name="alone", journals=1, tell=lambda _: None)
+        subprocess.run(["unshare", "--mount", *mount], check=True, capture_output=True)
+        until(lambda: GUARDIAN in inside(), "the guardian", SECONDS)
+        pids = inside()
+        with stopped(*pids.values()):
+            for name in sorted(pids, key=last.__eq__):
+                os.kill(pids[name], signal.SIGKILL)
+                until(lambda name=name: name not in inside(), f"the end of {name}", SECONDS)
+        until(lambda: loop_devices() == devices, f"the unmount by {last} (FUSE-57)", SECONDS)
+        in_time(sync)
 
 
 @step
@@ -347,6 +401,46 @@ def all_killed(host: Host) -> None:
     syncing.result(SECONDS)
     host.require_nothing_left()
     host.mount()
+
+
+def keep_syncing(host: Host, until_done: Future) -> list[bytes]:
+    """Returns the changes that a syncfs has confirmed although they are not on the disk."""
+    missing = []
+    while not until_done.done():
+        with contextlib.suppress(subprocess.CalledProcessError):
+            content = host.write()
+            if host.syncfs() == 0 and not host.has(content):
+                missing.append(content)
+        os.sync()
+    return missing
+
+
+@step
+def random_faults(host: Host) -> None:
+    """Any process of the mount is killed or stopped during syncs and a restart. SEED repeats the choices."""
+    print("seed", seed := int(os.environ.get("SEED") or random.getrandbits(16)), flush=True)
+    rng, directory = random.Random(seed), f"--dir={host.nodes.layout.root}"
+    for _ in range(int(os.environ.get("ROUNDS", "10"))):
+        has_restart, number = rng.random() < 0.5, rng.choice((signal.SIGKILL, signal.SIGKILL, signal.SIGSTOP))
+        done: Future = Future()
+        syncing = threads.submit(keep_syncing, host, done)
+        restart = threads.submit(command, "node", "restart", "1", directory, check=False) if has_restart else None
+        time.sleep(rng.random() * (12 if has_restart else 1))
+        living = [pid for pid in procfs.pids() if is_of_mount(pid) and not procfs.has_died(pid)]
+        victim = rng.choice([*living, *named(SERVER_NAME), *named(HOLDER_NAME)])
+        print(f"  {number.name} to {procfs.name_of(victim).decode()}{' in a restart' * has_restart}", flush=True)
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(victim, number)
+            time.sleep(2)
+            os.kill(victim, signal.SIGCONT)
+        done.set_result(None)
+        assert syncing.result(2 * SECONDS) == []
+        wait([restart or done], 2 * SECONDS)
+        host.unmount(lazy=True)
+        host.require_nothing_left()
+        host.nodes.start(1)
+        host.nodes.cluster.wait_ready((1, 2), START_SECONDS)
+        host.mount()
 
 
 @step

@@ -10,6 +10,7 @@ Every error is one sentence with its cause and the next step. obstacles.py expla
 import contextlib
 import ctypes
 import errno
+import functools
 import logging
 import mmap
 import os
@@ -192,10 +193,22 @@ def check_mountpoint(path: str, options: Options) -> str:
     return path
 
 
+@functools.cache
+def hold_namespace() -> int:
+    """Returns a descriptor of the mount namespace, which this process keeps until it ends.
+
+    FUSE-57  A process that has a connection also has a descriptor of its mount namespace.
+
+    The last process of a namespace, as at the end of a container, unmounts everything in it while it exits. Without
+    this descriptor, it would do so before it closes the connection, and would wait for its own reply for ever."""
+    return os.open("/proc/self/ns/mnt", os.O_RDONLY)
+
+
 def open_and_mount(path: str, options: Options) -> int:
     """Returns the connection's device descriptor, non-blocking. The kernel's INIT can be read from it."""
     if not os.path.exists(DEVICE):
         raise MountError(obstacles.device_refusal(errno.ENOENT))
+    hold_namespace()
     dead = _is_dead_corral(path)
     if options.replaces and not (dead and is_mounted(own_entry(options.replaces, path, ""))):
         raise MountError(f"the dead mount on {path} has been unmounted or replaced, so it does not come back")
@@ -262,6 +275,7 @@ def mount_hidden_file(device: str = "") -> tuple[int, int]:
                 return fd, os.open(place.name, os.O_PATH | os.O_CLOEXEC)
             finally:
                 unmount(place.name, lazy=True)
+    hold_namespace()
     with contextlib.ExitStack() as on_error:
         fd = os.open(DEVICE, os.O_RDWR | os.O_CLOEXEC | os.O_NONBLOCK)
         on_error.callback(os.close, fd)

@@ -18,6 +18,7 @@ import msgspec
 from corral.base.errors import ClusterError
 from corral.base.text import encodable, excerpt
 from corral.base.world import ProcessId
+from corral.fuse.mounting import hold_namespace
 from corral.fuse.mounttable import MountEntry
 from corral.fuse.syncing.block import BlockFacts
 from corral.real import syscalls
@@ -141,7 +142,15 @@ def start(module: str, orders: Orders) -> "tuple[subprocess.Popen[bytes], Channe
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with ours, theirs:
         orders = msgspec.structs.replace(orders, channel=theirs.fileno())
-        fds = (orders.fuse, orders.ledger, orders.channel, orders.server, orders.state, orders.backlog)
+        fds = (
+            orders.fuse,
+            orders.ledger,
+            orders.channel,
+            orders.server,
+            orders.state,
+            orders.backlog,
+            hold_namespace(),
+        )
         process = subprocess.Popen(
             [sys.executable, "-P", "-m", module, orders.mount.mountpoint, msgspec.json.encode(orders)],
             stdin=subprocess.DEVNULL, pass_fds=[fd for fd in fds if fd >= 0], cwd="/", start_new_session=True,
@@ -168,6 +177,7 @@ def started_for(mounted: MountEntry) -> list[ProcessId]:
 def read_orders() -> Orders:
     """Returns the orders of this process, whose descriptors no further process inherits by accident."""
     orders = msgspec.json.decode(sys.argv[2], type=Orders)
+    hold_namespace()
     for fd in (orders.fuse, orders.ledger, orders.server, orders.state, orders.backlog):
         if fd >= 0:
             os.set_inheritable(fd, False)

@@ -14,7 +14,7 @@ import msgspec
 
 from corral.fuse import protocol as p
 from corral.fuse import replies
-from corral.fuse.mounting import MountError, mount_hidden_file
+from corral.fuse.mounting import MountError, hold_namespace, mount_hidden_file
 from corral.fuse.mounttable import number_of
 from corral.fuse.negotiation import minimal_init, offered_flags
 from corral.fuse.syncing import program
@@ -119,7 +119,8 @@ def _start_processes(mountpoint: str, connection: int, file: int) -> DirtyBlock:
         try:
             printed = subprocess.run(
                 [sys.executable, "-I", "-S", program.__file__, mountpoint, *map(str, fds)], stdin=subprocess.DEVNULL,
-                stdout=subprocess.PIPE, pass_fds=fds, cwd="/", start_new_session=True, timeout=START_S, check=False,
+                stdout=subprocess.PIPE, pass_fds=(*fds, hold_namespace()), cwd="/", start_new_session=True,
+                timeout=START_S, check=False,
             ).stdout  # fmt: skip
         except (OSError, subprocess.TimeoutExpired) as error:
             raise NoBlock(f"its processes cannot be started: {error}") from None
