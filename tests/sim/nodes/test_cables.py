@@ -15,6 +15,7 @@ from corral.monitor.health import verdict_of
 from corral.monitor.remedies import STALL_REMEDY
 from corral.monitor.snapshot import take_snapshot
 from corral.node.answers.causes import cause_of_node
+from corral.wire.frame import PORT_CMAN
 from tests.sim.replay import run_seeds
 from tests.simulator import harness
 from tests.simulator.links import Cut, Delay, Loss, Narrow
@@ -164,12 +165,9 @@ def test_a_node_that_is_left_out_does_not_remove_the_key_of_a_newcomer_under_its
         cluster.protect([1, 3, 4])
         cluster.machine(5).power_cut()
         await cluster.wait(8)
-        sim.network.firewall = lambda source, target, port: DROP if "n2" in (source, target) else ""
+        cluster.node(2).parts.comm.unlisten(PORT_CMAN)  # It cannot learn of the next view, but its key rounds work.
         await cables.disturb(cluster, "joins", 5)
-        await cluster.wait(4)
-        for number in (1, 3, 4):  # Its heartbeats go on, but it cannot learn of the next view.
-            await end_session(cluster, number, 2)
-        await cluster.wait(4)
+        await cluster.wait(8)
         await end_session(cluster, 1, 3)
         await cluster.wait(10)
         assert cluster.node(1).view.nodes == (1, 3, 4, 5)
@@ -180,7 +178,6 @@ def test_a_node_that_is_left_out_does_not_remove_the_key_of_a_newcomer_under_its
 @caught_by("CMAN-27", test_a_node_that_is_left_out_does_not_remove_the_key_of_a_newcomer_under_its_last_lease)
 def test_plant_a_new_key_is_removed_without_a_key_round(patch):
     rewrite(patch, Keeper, "_secure", "await self.site.consult(view)", "pass")
-    rewrite(patch, Keeper, "_announce", "await self.site.aborts(view)", "pass")  # It also waits for all members.
 
 
 @pytest.mark.parametrize("others", [["n1", "n2", "n3", "n4"], ["n2"]])
