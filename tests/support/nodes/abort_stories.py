@@ -1,5 +1,7 @@
 """The array holds a write of a node that is cut off, and the abort of that write is not confirmed (FENCE-35 to 37)."""
 
+from functools import cache
+
 import msgspec
 import pytest
 
@@ -12,6 +14,7 @@ from tests.support.mounts.files import DEVICE, SIZE
 from tests.support.nodes import nodes
 from tests.support.nodes.keyed import KeyedFiles, assert_resets_are_apart, make_lun, started
 from tests.support.nodes.keyed_stories import changes, cut, hold_writes, run_for, works
+from tests.support.nodes.release import Release
 
 RECOVER_SECONDS = nodes.RECOVER / SECOND
 
@@ -146,22 +149,40 @@ async def another_method_ends_the_doubt(sim):
     assert works(cluster, 1, 2)
 
 
+@cache
+def nodes_of_0_5():
+    return Release("eb04dbc").copy_of(nodes)
+
+
+class BesideRelease(KeyedFiles):
+    """The corralds of the nodes `released` run the code of version 0.5.0."""
+
+    released = (2,)
+
+    def corrald(self, number):
+        if number not in self.released:
+            return super().corrald(number)
+        return nodes_of_0_5().Cluster.corrald(_AsReleased(self), number)
+
+
+class _AsReleased:
+    def __init__(self, cluster):
+        self._cluster = cluster
+
+    def __getattr__(self, name):
+        return getattr(self._cluster, name)
+
+    def config_of(self, number):
+        return msgspec.convert(msgspec.to_builtins(self._cluster.config_of(number)), nodes_of_0_5().ClusterConfig)
+
+
 async def a_member_that_knows_no_doubts_waits_with_the_others(sim):
-    """Nodes 1 and 2 exchange only the fields of version 0.5.0. Node 1 sends the abort."""
-    cluster = await started(sim, 3, paths=(2,))
-    keys = cluster.node(2).parts.keys
-    transmit, receive = keys.rounds._transmit, cluster.node(1).parts.keys.rounds._transmit
-
-    def shortened(send):
-        def sending(peer, payload):
-            fields = msgspec.msgpack.decode(payload)
-            send(peer, msgspec.msgpack.encode(fields[: 5 if fields[0] == 1 else 6]))
-
-        return sending
-
-    keys.rounds._transmit, cluster.node(1).parts.keys.rounds._transmit = shortened(transmit), shortened(receive)
+    """Node 1 sends the abort."""
+    cluster = await started(sim, 3, BesideRelease, paths=(2,))
     fault = await abort_is_sent(cluster, "n3", Resets.WAIT)
     await run_for(cluster, 12)
+    (problem,) = cluster.node(2).parts.fencing.watch.agent_problems
+    assert "has not confirmed to node 1" in problem
     await works_after(cluster, fault, 1, 2)
 
 
