@@ -15,7 +15,7 @@ from corral.base.ids import NodeId, NodeIncarnation
 from corral.base.time import FOREVER, Instant, Nanoseconds
 
 DOUBTS_MAX: Final = 1024
-ENDED_MAX: Final = 64  # A member that has missed the end of an older doubt causes at most one needless reset.
+ENDED_MAX: Final = 64  # in a message. A member that has missed the end of an older doubt gets it when it reports that.
 
 
 class Doubt(NamedTuple):
@@ -32,20 +32,26 @@ class Doubts:
     """The doubts about one unit that this node knows. It keeps them also if it does not use the unit."""
 
     def __init__(self) -> None:
-        self._known: dict[tuple[NodeIncarnation, int], Doubt] = {}  # The newest change is last.
+        self._known: dict[tuple[NodeIncarnation, int], Doubt] = {}  # The one that the members need most is last.
         self._number = 0
 
     @property
     def known(self) -> tuple[Doubt, ...]:
-        return tuple(self._known.values())
+        """The doubts for a message."""
+        return (*self.open(), *[doubt for doubt in self._known.values() if doubt.has_ended][-ENDED_MAX:])
 
     def open(self, concerns: Callable[[int], bool] = lambda key: True) -> list[Doubt]:
         """Returns the doubts that have not ended, about the keys for which `concerns` is true."""
         return [doubt for doubt in self._known.values() if not doubt.has_ended and concerns(doubt.victim)]
 
-    def begin(self, me: NodeIncarnation, victims: Iterable[int]) -> None:
+    def begin(self, me: NodeIncarnation, victims: Iterable[int]) -> dict[int, Doubt]:
+        """Returns, by key, the new doubts that may end if their abort is not sent. The others also stand for an earlier
+        abort of this sender."""
         self._number += 1
-        self.learn(Doubt(me, victim, self._number) for victim in victims)
+        earlier = {doubt.victim for doubt in self.open() if doubt.sender == me}
+        doubts = [Doubt(me, victim, self._number) for victim in victims]
+        self.learn(doubts)
+        return {doubt.victim: doubt for doubt in doubts if doubt.victim not in earlier}
 
     def end(self, doubts: Iterable[Doubt]) -> None:
         """Ends these doubts, but not those about later aborts of the same keys."""
@@ -54,14 +60,11 @@ class Doubts:
     def learn(self, doubts: Iterable[Doubt]) -> None:
         for doubt in doubts:
             name = doubt.sender, doubt.victim
-            if name not in self._known or doubt > self._known[name]:
-                self._known.pop(name, None)
-                self._known[name] = doubt
-        ended = [name for name, doubt in self._known.items() if doubt.has_ended]
-        for name in ended[: max(0, len(ended) - ENDED_MAX, len(self._known) - DOUBTS_MAX)]:
-            del self._known[name]
-        for name in list(self._known)[:-DOUBTS_MAX]:
-            del self._known[name]
+            if doubt != self._known.get(name):  # Either the report is new here, or its sender lacks the newer one.
+                self._known[name] = max(doubt, self._known.pop(name, doubt))
+        if len(self._known) > DOUBTS_MAX:
+            for name in sorted(self._known, key=lambda name: not self._known[name].has_ended)[:-DOUBTS_MAX]:
+                del self._known[name]
 
 
 @final

@@ -71,7 +71,7 @@ class Aborts(NamedTuple):
 
     under_way: tuple[int, ...] = ()  # The command has not returned, even if its time limit has passed.
     confirmed: tuple[int, ...] = ()  # The command has succeeded, and the key has not been registered again.
-    reset_age_ns: Nanoseconds | None = None  # This is its `ResetTurns.age`, or None if it cannot reset the unit.
+    reset_age_ns: Nanoseconds | None = None  # This is its `ResetTurns.age`, or None if it takes no turn.
 
 
 class KeyChange(Enum):
@@ -181,9 +181,12 @@ class Keeper:
 
     @property
     def reset_age_ns(self) -> Nanoseconds | None:
-        """Returns the value for `Aborts`. A node that cannot read the unit leaves the resets to the others."""
-        now = self.site.now()
-        return None if self._read_at is None or now - self._read_at > self.recover_ns else self._turns.age(now)
+        """Returns the value for `Aborts`. A node that cannot read the unit leaves the resets to the others. So does one
+        that has secured it in this view, because it would never take its turn. A recent reset counts in any case."""
+        now, view = self.site.now(), self.site.standing().view
+        reads = self._read_at is not None and now - self._read_at <= self.recover_ns
+        takes_turns = reads and (view is None or view.id != self._cleared_in)
+        return age if (age := self._turns.age(now)) < self.recover_ns or takes_turns else None
 
     def give_up_key(self) -> None:
         """Notes that this node changes its key itself, so that the loss is not taken for a fence."""
@@ -266,9 +269,13 @@ class Keeper:
         if not standing.sweeps:
             return False
         if any(self._is_late(key, view) for key in strangers):
-            await self.site.consult(view)  # The key may belong to a newer view, which has left this node out.
-        await self._announce(strangers, view)
-        if await self.remove(self.confirmed, strangers, keys.reservation, lambda: self.site.standing().view == view):
+            # The key may belong to a newer view, which has left this node out. The members of that view would answer
+            # the announcement, and keep its doubt.
+            await self.site.consult(view)
+        announce = partial(self.site.aborts, view)
+        if await self.remove(
+            self.confirmed, strangers, keys.reservation, lambda: self.site.standing().view == view, announce
+        ):
             return True
         self._refused |= await self.disk.read() == keys
         return False
@@ -279,11 +286,6 @@ class Keeper:
         key = Key.decode(number)
         is_old = any(key._replace(confirmed=each).number in self._old_keys for each in (False, True))
         return key.tag == self.tag and not is_old and not is_of_member(number, self.tag, view)
-
-    async def _announce(self, victims: Iterable[int], view: View) -> None:
-        """Returns when all members know that these keys are about to be aborted (FENCE-36). Raises FenceError."""
-        self.doubts.begin(self.me, victims)
-        await self.site.aborts(view)
 
     async def _check_aborts(self, keys: KeyList, view: View) -> None:
         """Raises FenceError if a key may be missing from `keys` because of an abort that has not ended (FENCE-23), or
@@ -371,26 +373,39 @@ class Keeper:
         return reserved
 
     async def remove(
-        self, key: int, victims: Iterable[int], reservation: Reservation, wanted: Callable[[], bool] = always
+        self,
+        key: int,
+        victims: Collection[int],
+        reservation: Reservation,
+        wanted: Callable[[], bool] = always,
+        announce: Callable[[], Awaitable[object]] | None = None,
     ) -> bool:
         """Removes the keys `victims`, and returns whether a command has succeeded. Only the next read proves the
-        removal. `wanted` is called before each command. A conflict ends no doubt, because the kernel may have sent the
+        removal. `announce` returns when all members know of the aborts (FENCE-36). `wanted` is called before each
+        command. An abort that is never sent leaves no doubt. A conflict ends none, because the kernel may have sent the
         command twice."""
+        unsent = self.doubts.begin(self.me, victims)
 
         async def preempt(victim: int, path: str) -> None:
             if not wanted():
                 raise FenceError(f"the members have changed while keys were removed from disk {self.disk.name}")
+            unsent.pop(victim, None)
             await self.disk.preempt(path, key, victim, reservation)
 
         removed = False
-        for victim in victims:
-            doubts = self.doubts.open(victim.__eq__)
-            if await self.on_any_path(partial(preempt, victim)):
-                self.doubts.end(doubts)
-                self.site.report(KeyChange.REMOVED, victim)
-                if (decoded := Key.decode(victim)).tag == self.tag:
-                    self.aborted[decoded.node] += 1
-                removed = True
+        try:
+            if announce is not None:
+                await announce()
+            for victim in victims:
+                doubts = self.doubts.open(victim.__eq__)
+                if await self.on_any_path(partial(preempt, victim)):
+                    self.doubts.end(doubts)
+                    self.site.report(KeyChange.REMOVED, victim)
+                    if (decoded := Key.decode(victim)).tag == self.tag:
+                        self.aborted[decoded.node] += 1
+                    removed = True
+        finally:
+            self.doubts.end(unsent.values())
         return removed
 
     async def on_any_path(self, command: Callable[[str], Awaitable[None]]) -> bool:

@@ -27,7 +27,6 @@ async def race(keeper: Keeper, wanted: Callable[[], bool], *, entitled: bool) ->
     keys = await keeper.read()
     rivals = _keys_of(keeper, keys, own=False)
     if keeper.confirmed in keys.keys:
-        keeper.doubts.begin(keeper.me, rivals)  # There is no other member to notify.
         if not rivals or await keeper.remove(keeper.confirmed, rivals, keys.reservation, wanted):
             return not rivals
         if await keeper.read() != keys:

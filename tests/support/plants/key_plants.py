@@ -12,6 +12,7 @@ from corral.node.fencing.keys.aborts import AbortRecord
 from corral.node.fencing.keys.service import KeyService
 from corral.node.fencing.keys.watch import UnitWatch
 from tests.support.nodes import abort_stories, keyed_stories
+from tests.support.plants.source import rewrite
 
 
 def registers_beside_writes(patch):
@@ -131,16 +132,12 @@ def a_confirmation_lasts_for_ever(patch):
 
 
 def an_abort_that_was_given_up_is_forgotten(patch):
-    patch.setattr(Doubts, "begin", lambda self, me, victims: None)
+    patch.setattr(Doubts, "begin", lambda self, me, victims: {})
 
 
 def an_abort_is_sent_unannounced(patch):
     """The members learn of an abort only in the next key round."""
-
-    async def announce(self, victims, view):
-        self.doubts.begin(self.me, victims)
-
-    patch.setattr(Keeper, "_announce", announce)
+    rewrite(patch, Keeper, "remove", "await announce()", "pass")
 
 
 def each_member_resets_by_its_own_clock(patch):

@@ -47,6 +47,15 @@ def test_ended_doubts_displace_no_open_one_and_all_fit_into_a_message():
         CODEC.decode(CODEC.encode(KeyAnswer(1, True, False, doubts=(*doubts.known, Doubt(TWO, 1, 1)))))
 
 
+def test_a_member_that_has_missed_the_end_of_an_old_doubt_gets_it():
+    doubts, ended = Doubts(), [Doubt(ONE, key, 1, True) for key in range(2 * ENDED_MAX)]
+    doubts.learn(ended)
+    assert ended[0] not in doubts.known
+    doubts.learn([Doubt(ONE, 0, 1)])
+    assert ended[0] in doubts.known
+    assert not doubts.open()
+
+
 def test_the_messages_of_version_0_5_have_no_doubts():
     assert CODEC.decode(msgspec.msgpack.encode([1, 7, [3, 1], "lun", False])) == KeyQuestion(
         7, ViewId(3, 1), "lun", False

@@ -38,7 +38,7 @@ class KeyAnswer(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
     # the newest victim keys of those that have succeeded, without the keys of members and those that were listed again
     aborted: Victims = ()
     doubts: KnownDoubts = ()  # the aborts on that disk that the sender knows, with those of the question
-    # the time since the sender has begun its newest reset of that disk, or FOREVER; nil if it cannot send one
+    # the time since the sender has begun its newest reset of that disk, or FOREVER; nil if it will not send one
     reset_age_ns: Annotated[int, msgspec.Meta(ge=0)] | None = None
 
 
