@@ -99,9 +99,11 @@ class FenceAgent(WaitCause, frozen=True, tag="fence_agent"):
     method: str
     agent: str
     seconds: float
+    trouble: str = ""
 
     def phrase(self, label: Label = str) -> str:
-        return f"agent {self.agent} here to fence node {label(self.node)} by {self.method}, {self.seconds:.1f} s so far"
+        work = f"agent {self.agent} here to fence node {label(self.node)} by {self.method}, {self.seconds:.1f} s so far"
+        return work + (self.trouble and f"; {self.trouble}")
 
 
 class FenceWatchdog(WaitCause, frozen=True, tag="fence_watchdog"):
@@ -118,9 +120,11 @@ class FenceElsewhere(WaitCause, frozen=True, tag="fence_elsewhere"):
     node: NodeId
     by: NodeId
     method: str  # empty until that member has begun
+    trouble: str = ""
 
     def phrase(self, label: Label = str) -> str:
-        return f"node {label(self.by)} to fence node {label(self.node)}" + (f" by {self.method}" if self.method else "")
+        work = f"node {label(self.by)} to fence node {label(self.node)}" + (self.method and f" by {self.method}")
+        return work + (self.trouble and f"; {self.trouble}")
 
 
 class FenceDevice(WaitCause, frozen=True, tag="fence_device"):

@@ -43,6 +43,7 @@ async def an_abort_that_was_given_up_is_no_fence(sim):
         (problem,) = node.parts.fencing.watch.agent_problems
         assert "has not confirmed the abort of the writes of node 3, or a reset (the host has given" in problem
         assert problem.endswith("`corral fence ack 3`")
+        assert problem in node.answers.summary()
     await works_after(cluster, fault, 1, 2)
     assert len(cluster.lun.reset_at) > 2
     assert_resets_are_apart(cluster.lun)

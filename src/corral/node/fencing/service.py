@@ -5,6 +5,8 @@ import asyncio
 from collections.abc import Callable, Collection, Mapping
 from typing import Any, Final, NamedTuple, Protocol, final
 
+import msgspec
+
 from corral.api.fence import (
     AGENT,
     ANY_INCARNATION,
@@ -18,7 +20,7 @@ from corral.api.fence import (
     FenceStatus,
     NodeFenced,
 )
-from corral.base.causes import FenceCause
+from corral.base.causes import FenceAgent, FenceCause, FenceElsewhere
 from corral.base.errors import ClusterError, ConfigurationError, FenceError
 from corral.base.hostfiles import HostFiles, MountedDisk
 from corral.base.ids import MemberId, NodeId, NodeIncarnation
@@ -346,11 +348,17 @@ class Fencing:
 
     def cause(self) -> FenceCause | None:
         cause = self.engine.cause(self._world.now())
-        return None if cause is None else self._agents.registry.watchdog.explained(cause, self._config)
+        return None if cause is None else self._explained(cause)
 
     def victim_causes(self) -> dict[NodeIncarnation, FenceCause]:
-        causes, watchdog = self.engine.victim_causes(self._world.now()), self._agents.registry.watchdog
-        return {victim: watchdog.explained(cause, self._config) for victim, cause in causes.items()}
+        causes = self.engine.victim_causes(self._world.now())
+        return {victim: self._explained(cause) for victim, cause in causes.items()}
+
+    def _explained(self, cause: FenceCause) -> FenceCause:
+        """Adds what the engine does not know about an attempt that is under way."""
+        if isinstance(cause, FenceAgent | FenceElsewhere) and self._keys is not None:
+            cause = msgspec.structs.replace(cause, trouble=self._keys.why_unsecured())
+        return self._agents.registry.watchdog.explained(cause, self._config)
 
     async def check(self) -> list[dict[str, Any]]:
         """Every method for every node, after asking the agents' programs for their requirements and the devices for

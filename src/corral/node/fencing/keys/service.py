@@ -378,6 +378,11 @@ class KeyService:
 
     # -- for operators
 
+    def why_unsecured(self) -> str:
+        """Returns the trouble of a unit that this node has failed to secure, if there is one."""
+        unsecured = (watch for _, watch in sorted(self.table.watches.items()) if watch.keeper.secured is None)
+        return next((watch.trouble() for watch in unsecured if watch.error is not None or watch.is_silent), "")
+
     def problems(self) -> list[str]:
         """One sentence for each cause for which a fence by keys may fail."""
         found = [self.table.why_no_unit()] if self.table.lacks_named else []
