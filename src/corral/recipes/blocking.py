@@ -136,9 +136,7 @@ class _Member(WithContent, Generic[R]):
 
 @final
 class Register(_Member[register.Register]):
-    def __init__(
-        self, space: "Space", name: str, initial: bytes | str = register.EMPTY, *, transient: bool | None = None
-    ) -> None:
+    def __init__(self, space: "Space", name: str, initial: bytes | str = b"", *, transient: bool = True) -> None:
         super().__init__(space, register.Register(_asynchronous(space), name, initial, transient=transient))
 
     def read(self, *, timeout: Seconds | None = None) -> bytes:
@@ -318,7 +316,7 @@ class SharedDict(WithContent):
         max_age: Seconds = MAX_AGE,
         path: Path | None = None,
         create: bool = True,
-        transient: bool = False,
+        transient: bool = True,
     ) -> Self:
         opening = shareddict.SharedDict.open(
             _connected(cluster),

@@ -25,7 +25,8 @@ ZERO: Final[int] = _NotGiven()
 @final
 class Counter(OnRegister):
     """A signed number of 64 bits. `async with Counter(space, "name") as counter`, or `open` and `close`.
-    `initial` and `transient` are those of a Register."""
+    The last member gets ContentLost, because the numbers would repeat, unless the counter is `transient`. By default it
+    is transient if the program gives `initial`."""
 
     def __init__(self, space: Lockspace, name: str, initial: int = ZERO, *, transient: bool | None = None) -> None:
         transient = initial is not ZERO if transient is None else transient

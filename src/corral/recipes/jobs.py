@@ -300,8 +300,8 @@ class Jobs(AsyncWithContent):
         max_attempts: int | None = None,
         failed: "Jobs | None" = None,
     ) -> Self:
-        """Returns when this process has the jobs. `path`, `create`, `transient` and `patience` are those of
-        `SharedDict.open`.
+        """Returns when this process has the jobs. `path`, `create` and `patience` are those of `SharedDict.open`.
+        With `transient`, jobs may end with the last `close`.
 
         The others apply to the jobs that this object takes. `retry_delay`: the seconds after `give_back` for which no
         worker gets the job. After `max_attempts` a job moves to `failed`, which is another open queue."""

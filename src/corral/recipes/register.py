@@ -62,13 +62,6 @@ class Value(NamedTuple):
 BLANK: Final = Value(0, b"")
 
 
-class _NotGiven(bytes):
-    """The default of `initial`, which differs from an empty value that a program gives."""
-
-
-EMPTY: Final[bytes] = _NotGiven()
-
-
 def _value_of(block: bytes) -> Value:
     length = int.from_bytes(block[8:HEADER], "little")
     return Value(int.from_bytes(block[:8], "little"), bytes(block[HEADER : HEADER + length]))
@@ -142,19 +135,17 @@ class Register(Openable):
     """A value that the whole cluster shares. Use it as `async with Register(space, "name") as register`, or with `open`
     and `close`. One per process and name is enough, because many tasks may call its methods.
 
-    The value begins as `initial`, and ends with its last member. That member gets ContentLost, unless the
-    register is `transient`. By default it is transient if the program gives `initial`."""
+    The value begins as `initial`, and ends with its last member. With `transient=False`, that member gets
+    ContentLost."""
 
-    def __init__(
-        self, space: Lockspace, name: str, initial: bytes | str = EMPTY, *, transient: bool | None = None
-    ) -> None:
+    def __init__(self, space: Lockspace, name: str, initial: bytes | str = b"", *, transient: bool = True) -> None:
         self.name: Final = named(space, name)
         self.capacity = 0  # the longest value in bytes, once it is open
         self.openings = 0  # calls of `open`; the value may have begun again between two of them
         self._space = space
         self.plain: Callable[[bytes], object] = bytes  # converts a value for `ContentLost.copy`
         self._initial = to_bytes(initial, "initial", space.value_size - HEADER)
-        self._transient = initial is not EMPTY if transient is None else transient
+        self._transient = transient
         self._left = BLANK  # the last value of its last membership, until it is known whether that value has ended
         self._wakeup = Wakeup()
         self._a: Final = Copy(f"{name}/a", self._wakeup)

@@ -106,12 +106,12 @@ class SharedDict(AsyncWithContent):
         max_age: Seconds = MAX_AGE,
         path: Path | None = None,
         create: bool = True,
-        transient: bool = False,
+        transient: bool = True,
     ) -> Self:
         """Returns when this process has the content.
 
         `path`: a file on the shared filesystem that keeps the content. Without it, the content ends with the last
-        process that has it open, whose `close` raises ContentLost unless the content is `transient`. `create=False`
+        process that has it open, whose `close` raises ContentLost with `transient=False`. `create=False`
         raises an error instead of beginning empty. `patience`: so long a process waits for a member that has lost its
         corrald or quorum, and may have newer content. `max_age` bounds the age of the results of `get` and `copy`."""
         return cls(
@@ -170,5 +170,5 @@ class SharedDict(AsyncWithContent):
 
     async def close(self) -> None:
         """Gives up this copy. Without `path`, the content ends with the last one. So the last member first waits,
-        for at most `patience`, for a member that has lost its corrald, and raises ContentLost if keys are left."""
+        for at most `patience`, for a member that has lost its corrald. It may raise ContentLost."""
         await self._replica.close()

@@ -94,7 +94,7 @@ async def story(directory: Path, sockets: list[Path]) -> None:
 
     async with AsyncExitStack() as stack:
         clusters = [await stack.enter_async_context(corral.connect(socket)) for socket in sockets]
-        dicts = [await stack.enter_async_context(await SharedDict.open(each, "d", transient=True)) for each in clusters]
+        dicts = [await stack.enter_async_context(await SharedDict.open(each, "d")) for each in clusters]
         queues = [await stack.enter_async_context(await Jobs.open(each, "j")) for each in clusters]
         await dicts[0].set("count", 0)
         alone = await stack.enter_async_context(await Jobs.open(clusters[0], "alone", transient=True))

@@ -28,17 +28,21 @@ def opened(cluster, kind, **options):
     return made(cluster.lockspace("s", value_size=64), "name", **options)
 
 
+def lasting(cluster, kind):
+    return opened(cluster, kind, **({"transient": False} if kind in ("Register", "SharedDict") else {}))
+
+
 @pytest.mark.parametrize("kind", KINDS)
 def test_the_last_close_raises_unless_nothing_is_lost_or_the_content_is_transient(kind):
     _, change, content = KINDS[kind]
     with corral.sync.local() as cluster:
-        with opened(cluster, kind):
+        with lasting(cluster, kind):
             pass
         with opened(cluster, kind, transient=True) as recipe:
             change(recipe)
         has_left = False
-        with pytest.raises(ContentLost, match="transient=True") as raised, opened(cluster, kind) as last:  # noqa: PT012
-            with opened(cluster, kind) as first:
+        with pytest.raises(ContentLost, match="transient=True") as raised, lasting(cluster, kind) as last:  # noqa: PT012
+            with lasting(cluster, kind) as first:
                 change(first)
             has_left = True
         assert (has_left, raised.value.copy) == (True, content)
@@ -47,7 +51,7 @@ def test_the_last_close_raises_unless_nothing_is_lost_or_the_content_is_transien
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_the_error_of_a_body_is_not_replaced(kind, caplog):
-    with corral.sync.local() as cluster, pytest.raises(KeyError), opened(cluster, kind) as recipe:  # noqa: PT012
+    with corral.sync.local() as cluster, pytest.raises(KeyError), lasting(cluster, kind) as recipe:  # noqa: PT012
         KINDS[kind][1](recipe)
         raise KeyError
     assert "has ended" in caplog.text
@@ -59,12 +63,12 @@ def test_jobs_that_end_with_the_connection_are_logged(caplog):
     assert "the content of jobs:name has ended" in caplog.text
 
 
-@pytest.mark.parametrize(("kind", "initial"), [("Counter", 0), ("Register", b"")])
-def test_a_value_with_an_initial_one_is_transient_by_default(kind, initial):
+@pytest.mark.parametrize(("kind", "options"), [("Counter", {"initial": 0}), ("Register", {}), ("SharedDict", {})])
+def test_state_and_a_count_with_an_initial_one_are_transient_by_default(kind, options):
     with corral.sync.local() as cluster:
-        with opened(cluster, kind, initial=initial) as recipe:
+        with opened(cluster, kind, **options) as recipe:
             KINDS[kind][1](recipe)
-        with pytest.raises(ContentLost), opened(cluster, kind, initial=initial, transient=False) as recipe:
+        with pytest.raises(ContentLost), opened(cluster, kind, **options, transient=False) as recipe:
             KINDS[kind][1](recipe)
 
 

@@ -71,7 +71,7 @@ def members(recipe: Any) -> int:
 
 def test_the_calls_of_a_dictionary() -> None:
     async def story(_nodes: Nodes, one: Program, two: Program, _three: Program) -> None:
-        async with await SharedDict.open(one, "d", transient=True) as first:
+        async with await SharedDict.open(one, "d") as first:
             await first.set("colour", {"rgb": [0, 255, 0], "raw": b"\0"})
             second = await SharedDict.open(two, "d")
             assert second.get("colour") == {"rgb": [0, 255, 0], "raw": b"\0"}
@@ -488,7 +488,8 @@ def test_plant_the_last_copy_ends_in_silence(patch: pytest.MonkeyPatch) -> None:
 
 def test_a_close_reports_the_loss_although_corrald_is_away_or_another_member_was_killed() -> None:
     async def story(_nodes: Nodes, one: Program, two: Program, _three: Program) -> None:
-        alone, shared, killed = [await SharedDict.open(*each) for each in ((two, "alone"), (one, "d"), (two, "d"))]
+        places = (two, "alone"), (one, "d"), (two, "d")
+        alone, shared, killed = [await SharedDict.open(*each, transient=False) for each in places]
         for each in (alone, shared):
             await each.set("k", 1)
         killed._replica._end("it is killed")
@@ -504,10 +505,7 @@ def test_a_close_reports_the_loss_although_corrald_is_away_or_another_member_was
 
 def test_threads_have_the_same_calls() -> None:
     with corral.sync.local() as cluster:
-        with (
-            blocking.SharedDict.open(cluster, "d", transient=True) as shared,
-            blocking.Jobs.open(cluster, "j") as queue,
-        ):
+        with blocking.SharedDict.open(cluster, "d") as shared, blocking.Jobs.open(cluster, "j") as queue:
             shared.set("a", 1)
             assert [shared.add("b", 2), shared.replace("b", 2, 3), shared.delete("a")] == [True] * 3
             assert (shared.get("a", 0), shared.read("b"), shared.copy()) == (0, 3, {"b": 3})

@@ -93,7 +93,7 @@ def test_a_kind_of_a_later_version_gives_the_plain_form() -> None:
 
 
 def test_replace_compares_types_but_not_the_order_of_a_set() -> None:
-    with corral.sync.local() as cluster, blocking.SharedDict.open(cluster, "d", transient=True) as shared:
+    with corral.sync.local() as cluster, blocking.SharedDict.open(cluster, "d") as shared:
         assert list({0, 8}) != list({8, 0})
         shared.set("k", {0, 8})
         assert [shared.replace("k", old, (1,)) for old in ([0, 8], (0, 8), {8, 0})] == [False, False, True]

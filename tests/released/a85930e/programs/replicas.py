@@ -47,7 +47,6 @@ with corral.sync.connect() as cluster:
     with recipes.blocking.SharedDict.open(cluster, "released-limits") as limits:
         limits.set("mails", 100)
         assert limits.get("mails") == 100
-        limits.delete("mails")  # From 0.6.0 on, the last `close` raises ContentLost if a key is left.
     with recipes.blocking.Jobs.open(cluster, "released-scans") as scans:
         scans.put("page")
         with scans.take(timeout=60) as job:
