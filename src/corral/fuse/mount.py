@@ -26,6 +26,7 @@ from corral.fuse.mounting import (
     learn_root,
     open_and_mount,
     unmount,
+    without_descriptors,
 )
 from corral.fuse.mounttable import SUBTYPE, MountEntry, is_mounted, mounted_at, namespaces_with
 from corral.fuse.negotiation import FuseLimits
@@ -63,9 +64,12 @@ class Mount:
         """Returns when the filesystem has committed and released its locks.
         Raises MountError if it is in use (not `lazy`)."""
         if not self.session.closed.done():
-            loop = asyncio.get_running_loop()
-            await loop.run_in_executor(None, functools.partial(unmount, self.path, lazy=lazy))
+            await self._unmount(lazy=lazy)
         await self.session.run()
+
+    async def _unmount(self, *, lazy: bool) -> None:
+        call = functools.partial(unmount, self.path, lazy=lazy)
+        await (asyncio.to_thread(without_descriptors, call) if self.entry.has_device else asyncio.to_thread(call))
 
     async def abort(self, reason: str) -> None:
         """Withdraw: every request gets EIO from now on, and the path stays, with errors. Returns when the filesystem is
@@ -89,7 +93,7 @@ class Mount:
             await asyncio.wait([self._learning])  # It keeps the mount in use.
         if not session.unmounted.done() and not session.closed.done() and is_mounted(self.entry):
             try:
-                await loop.run_in_executor(None, functools.partial(unmount, self.path, lazy=False))
+                await self._unmount(lazy=False)
             except MountError:
                 await self._end_used("the mount was in use when its server ended")
                 await loop.run_in_executor(None, abort_and_detach, self.entry)

@@ -62,6 +62,7 @@ _MS_REMOUNT: Final = 32
 _MS_BIND: Final = 1 << 12
 _MS_PRIVATE: Final = 1 << 18
 _CLONE_FS: Final = 0x200
+_CLONE_FILES: Final = 0x400
 _CLONE_NEWNS: Final = 0x20000
 _MNT_FORCE: Final = 1
 _MNT_DETACH: Final = 2
@@ -522,6 +523,21 @@ def unmount(path: str, *, lazy: bool) -> None:
         raise _in_use(path)
     if number not in (errno.EINVAL, errno.ENOENT):
         raise MountError(f"{path} cannot be unmounted ({os.strerror(number)})")
+
+
+def without_descriptors(call: Callable[[], None]) -> None:
+    """Makes a call in a thread that shares no descriptor with this process, except for the standard streams.
+
+    The unmount of a fuseblk waits for the reply to DESTROY, and every sync(2) of the host waits behind it. If its own
+    server is killed meanwhile, the waiting thread must not keep the connection open."""
+
+    def run() -> None:
+        if _libc.unshare(_CLONE_FILES) == 0:
+            os.closerange(3, max(map(int, os.listdir("/proc/thread-self/fd"))) + 1)
+        call()
+
+    with ThreadPoolExecutor(1) as thread:
+        thread.submit(run).result()
 
 
 def _in_use(path: str) -> InUse:

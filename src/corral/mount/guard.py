@@ -66,6 +66,7 @@ class Guard:
     def share(self, block: DirtyBlock) -> None:
         """Gives the guardian the dirty block, and so each one that replaces it."""
         self._block = block
+        block.name_user(self._guardian.pid)  # It may still be starting when this process is killed.
         self._channel.send(block.facts, [block.channel.fileno()])
 
     @property

@@ -113,7 +113,8 @@ class Syncs:
         while True:
             if (lost := self.block) is not None:
                 await lost.serve(self._commit)
-                if self._has_ended:
+                if self._has_ended:  # Without the holder, an unmount waits for this.
+                    lost.end(is_durable=not await self._commit())
                     return
                 log.error("a process that passes `sync` on to this mount has ended; `corral health` has the next step")
                 self.block = None
@@ -145,10 +146,10 @@ class Syncs:
 
     @property
     def _covers_syncfs(self) -> bool:
-        served = self._served
+        served, dirty = self._served, self.block
         assert served is not None
         return served.is_passed_on or (
-            self.block is not None and self.block.facts.device == served.mounted.entry.device
+            dirty is not None and dirty.facts.device == served.mounted.entry.device and not dirty.is_lost
         )
 
     def state(self) -> tuple[SyncKind, str]:
@@ -214,7 +215,9 @@ class _Served:
 
     async def _commit(self) -> int:
         try:
-            await self.pages.write_back()
+            # Periodic writeback needs no mapped pages, and SYNCFS has written them, unless its caller is barred.
+            if not self.is_passed_on or self._session.barred is not None:
+                await self.pages.write_back()
             await self.filesystem.syncfs()
         except OSError:
             return errno.EIO

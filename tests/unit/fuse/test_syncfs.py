@@ -7,17 +7,22 @@ import os
 import select
 import socket
 import struct
+import subprocess
 import threading
+from types import SimpleNamespace
 
 import pytest
 
 from corral.fuse import protocol as p
 from corral.fuse import replies
+from corral.fuse.mount import Mount
+from corral.fuse.mounttable import device_number, own_entry
 from corral.fuse.restart.backlog import append_pending, read_backlog, write_backlog
 from corral.fuse.restart.ledger import SENDS_SYNCFS
-from corral.fuse.syncing import program
+from corral.fuse.syncing import mapped, program
+from corral.fuse.syncing.block import is_installed
 from corral.fuse.syncing.mapped import MappedPages
-from corral.fuse.syncing.program import ANSWER, ENDED, QUESTION
+from corral.fuse.syncing.program import ANSWER, ENDED, QUESTION, USER
 from tests.support.models.memfs import MemoryFilesystem
 from tests.support.plants.beside import caught_by
 from tests.unit.fuse.kernel import Kernel
@@ -100,6 +105,45 @@ def test_a_sync_of_the_mount_begins_with_the_mapped_pages():
 @caught_by("FUSE-55", test_a_sync_of_the_mount_begins_with_the_mapped_pages)
 def test_plant_syncs_skip_mapped_pages(patch):
     patch.setattr(MappedPages, "write_back", lambda _self: asyncio.sleep(0))
+
+
+def test_a_long_sync_opens_no_files_that_have_been_closed(monkeypatch):
+    monkeypatch.setattr(mapped, "BATCH", 2)
+    files, written = [1, 2, 3, 4, 5], []
+
+    async def write_pages(file):
+        written.append(file)
+        files[:] = [1, 4, 6]
+        return True
+
+    session = SimpleNamespace(notifier=SimpleNamespace(write_pages=write_pages))
+    asyncio.run(MappedPages(session, files.copy).write_back())
+    assert written == [1, 2, 4]
+
+
+def test_the_unmount_of_a_fuseblk_does_not_keep_the_connection_open(monkeypatch):
+    """A kill does not end the thread that waits for DESTROY, so that thread has only the standard streams."""
+    unmounting, checked = threading.Event(), threading.Event()
+    monkeypatch.setattr("corral.fuse.mount.unmount", lambda _path, lazy: unmounting.set() or checked.wait(20))
+
+    async def story():
+        session = SimpleNamespace(closed=asyncio.Future(), run=lambda: asyncio.sleep(0))
+        task = asyncio.create_task(Mount(session, own_entry(device_number(7, 0), "/srv/data", "")).unmount())
+        await asyncio.to_thread(unmounting.wait, 20)
+        tables = [os.listdir(f"/proc/self/task/{each.native_id}/fd") for each in threading.enumerate()]
+        checked.set()
+        await task
+        return [len(table) for table in tables]
+
+    assert 3 in asyncio.run(story())
+
+
+def test_the_cached_code_of_a_removed_version_does_not_count_as_installed(tmp_path, monkeypatch):
+    assert is_installed()
+    (tmp_path / "corral/fuse/syncing/__pycache__").mkdir(parents=True)
+    (tmp_path / "corral/__init__.py").touch()
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    assert not is_installed()
 
 
 def pair():
@@ -193,6 +237,27 @@ def test_plant_an_earlier_answer_counts(patch):
         dirtied(self)
 
     patch.setattr(program.Server, "_dirtied", counted_once)
+
+
+@pytest.mark.parametrize("has_holder", [True, False])
+def test_a_write_does_not_wait_for_killed_processes_that_keep_the_channel_open(block, has_holder):
+    with (
+        subprocess.Popen(["cat"], stdin=subprocess.PIPE) as mount,
+        subprocess.Popen(["cat"], stdin=subprocess.PIPE) as guardian,
+    ):
+        for user in (mount, guardian):
+            block.mount.send(ANSWER.pack(USER, user.pid))
+        block.write(2)
+        if has_holder:
+            block.dirty()
+        else:
+            assert block.holder.recv(1)  # Unlike a pipe, a socket with unread bytes would report a reset.
+            block.holder.close()
+        for user, seconds in ((mount, 2 * program.REPEAT_S), (guardian, 20)):
+            assert block.thread.is_alive()
+            user.kill()
+            block.thread.join(seconds)
+        assert not block.thread.is_alive()
 
 
 def test_without_a_holder_a_write_waits_until_the_mount_has_ended_well(block, monkeypatch):

@@ -41,7 +41,7 @@ class Host:
             directory.mkdir(parents=True)
         escaped = str(self.mount).replace("\\", "\\134").replace(" ", "\\040")
         (table := top / "mountinfo").write_text(
-            f"1 0 8:1 / / rw - ext4 /dev/sda rw\n2 1 0:50 / {escaped} rw shared:1 - fuse.corral /dev/sdb rw\n"
+            f"1 0 8:1 / / rw - ext4 /dev/sda rw\n2 1 0:50 / {escaped} rw shared:1 - fuseblk.corral /dev/sdb rw\n"
         )
         text = SOURCE.replace(f'"{hook.STATE}"', repr(str(self.state)))
         self.program.write_text(text.replace(f'"{hook.MOUNT_TABLE}"', repr(str(table))))

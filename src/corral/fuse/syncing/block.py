@@ -18,7 +18,7 @@ from corral.fuse.mounting import MountError, hold_namespace, mount_hidden_file
 from corral.fuse.mounttable import number_of
 from corral.fuse.negotiation import minimal_init, offered_flags
 from corral.fuse.syncing import program
-from corral.fuse.syncing.program import ANSWER, ENDED, HOLDER_NAME, QUESTION, SERVER_NAME
+from corral.fuse.syncing.program import ANSWER, ENDED, HOLDER_NAME, QUESTION, SERVER_NAME, USER
 from corral.real.proc import procfs
 
 START_S: Final = 60.0  # The processes must have a loop device within this time.
@@ -40,13 +40,25 @@ class BlockFacts(msgspec.Struct, frozen=True, tag="block"):
 
 @final
 class DirtyBlock:
-    """One descriptor of the channel to the server. The block ends when no process has one any more."""
+    """One descriptor of the channel to the server. The block ends when no living process has one any more."""
 
     def __init__(self, facts: BlockFacts, channel: int) -> None:
         self.facts: Final = facts
         self.channel: Final = socket.socket(fileno=channel)
         self.channel.set_inheritable(False)
         self.channel.setblocking(False)
+        self.name_user(os.getpid())
+
+    def name_user(self, pid: int) -> None:
+        """Makes syncs wait for an answer for as long as this process lives."""
+        with suppress(OSError):  # The block has ended.
+            self.channel.send(ANSWER.pack(USER, pid))
+
+    @property
+    def is_lost(self) -> bool:
+        """Returns whether one of the two processes has ended."""
+        named = (self.facts.server, SERVER_NAME), (self.facts.holder, HOLDER_NAME)
+        return any(procfs.shows_end(procfs.fields_of(pid)) or procfs.name_of(pid) != it.encode() for pid, it in named)
 
     @property
     def is_open(self) -> bool:
@@ -73,12 +85,9 @@ class DirtyBlock:
 
     async def _watch(self) -> None:
         """A stopped process would hold every sync(2) of the host, so it is continued."""
-        while True:
-            for pid, name in ((self.facts.server, SERVER_NAME), (self.facts.holder, HOLDER_NAME)):
-                fields = procfs.fields_of(pid)
-                if procfs.shows_end(fields) or procfs.name_of(pid) != name.encode():
-                    return
-                if fields[0] == b"T":
+        while not self.is_lost:
+            for pid in (self.facts.server, self.facts.holder):
+                if procfs.fields_of(pid)[:1] == [b"T"]:
                     with suppress(ProcessLookupError):
                         os.kill(pid, signal.SIGCONT)
             await asyncio.sleep(WATCH_S)
@@ -131,8 +140,9 @@ def _start_processes(mountpoint: str, connection: int, file: int) -> DirtyBlock:
 
 
 def is_installed() -> bool:
-    """Returns whether the version that a new process would run has dirty blocks. It need not be this one."""
-    argv = [sys.executable, "-P", "-c", f"import {__package__}"]
+    """Returns whether the version that a new process would run has dirty blocks. It need not be this one.
+    An import of the package would prove nothing, because a removal can leave its directory with cached code."""
+    argv = [sys.executable, "-P", "-c", f"import {program.__name__}"]
     return subprocess.run(argv, capture_output=True, cwd="/", check=False).returncode == 0
 
 

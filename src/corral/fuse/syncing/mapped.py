@@ -7,12 +7,13 @@ of their file, which drops no page. So a thread makes that call. If it cannot op
 """
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Final, final
 
 from corral.fuse.session import Session
 
 FILES_AT_ONCE: Final = 8  # Each takes one of the threads that the hand-over of a file needs too.
+BATCH: Final = 512  # After so many files, the closed ones are left out, because their opens would fail an unmount.
 
 
 @final
@@ -32,11 +33,14 @@ class MappedPages:
 
     async def _write_back(self) -> None:
         async with self.turn:
-            files, left = iter(self._files()), list[int]()
+            due, left = self._files(), list[int]()
 
-            async def write() -> None:
+            async def write(files: Iterator[int]) -> None:
                 left.extend([file for file in files if not await self._session.notifier.write_pages(file)])
 
-            await asyncio.gather(*(write() for _ in range(FILES_AT_ONCE)))
+            while due:
+                batch, rest = iter(due[:BATCH]), set(due[BATCH:])
+                await asyncio.gather(*(write(batch) for _ in range(FILES_AT_ONCE)))
+                due = [file for file in self._files() if file in rest]
             if left:
                 await self._session.write_back(left)

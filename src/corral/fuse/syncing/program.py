@@ -37,6 +37,7 @@ SIZE: Final = mmap.PAGESIZE
 QUESTION: Final = struct.Struct("=Q")  # The server asks for a commit with the number of its round.
 ANSWER: Final = struct.Struct("=QI")  # The mount answers with that number, and with 0 or an errno.
 ENDED: Final = 0  # With this number, the mount reports that it has ended with all changes on the disk.
+USER: Final = (1 << 64) - 1  # With this number and a pid in place of the errno, it names a process that may answer.
 REPEAT_S: Final = 0.05  # A question is repeated, because the process that has read it may have ended.
 LINGER_S: Final = 2.0  # For so long after ENDED, the server answers the writes of the unmount.
 ATTACH_TRIES: Final = 100  # Other programs may take each free device first.
@@ -76,7 +77,10 @@ _BUFFER: Final = SIZE + (1 << 16)
 @final
 class Server:
     """Answers the writes in rounds. A round has the holder dirty the page, and then asks the mount for a commit. Writes
-    that arrive meanwhile wait for the next round. Without a holder no round ends, until the mount ends the block."""
+    that arrive meanwhile wait for the next round. Without a holder no round ends, until the mount ends the block.
+
+    A killed process keeps the channel open while one of its threads waits in the kernel, perhaps for this block. So the
+    block also ends when a write waits and all processes that may answer have died."""
 
     def __init__(self, connection: int, channel: int, to_holder: int, from_holder: int) -> None:
         self._connection: Final = connection
@@ -88,6 +92,7 @@ class Server:
         }  # fmt: skip
         self._next: list[tuple[int, int]] = []  # These two have the number and the size of each write that waits.
         self._round: list[tuple[int, int]] = []
+        self._users: list[int] = []
         self._number = ENDED
         self._is_asking = False
         self._ends_at = 0.0
@@ -95,7 +100,7 @@ class Server:
     def run(self) -> None:
         """Returns when the block has ended. The end of this process then fails all writes that are left."""
         while self._connection in self._readers and not 0 < self._ends_at < time.monotonic():
-            timeout = REPEAT_S if self._is_asking or self._ends_at else None
+            timeout = REPEAT_S if self._round or self._ends_at else None
             ready, _, _ = select.select(list(self._readers), [], [], timeout)
             for fd in ready:
                 if fd in self._readers:
@@ -103,6 +108,8 @@ class Server:
             if self._ends_at:
                 self._finish(self._round + self._next, 0)
                 self._next = []
+            elif not ready and self._users and not any(map(_lives, self._users)):
+                return
             elif self._is_asking and not ready:
                 self._ask()
             elif self._next and not self._round:
@@ -154,6 +161,8 @@ class Server:
             self._ends_at = time.monotonic() + LINGER_S
             del self._readers[self._channel]
             os.close(self._to_holder)
+        elif number == USER:
+            self._users = [*filter(_lives, self._users), error]
         elif self._is_asking and number == self._number:
             self._finish(self._round, error)
 
@@ -165,6 +174,14 @@ class Server:
     def _reply(self, unique: int, error: int, payload: bytes) -> None:
         with suppress(OSError):  # Its caller has been killed, or the connection has ended.
             os.write(self._connection, _OUT_HEADER.pack(_OUT_HEADER.size + len(payload), -error, unique) + payload)
+
+
+def _lives(pid: int) -> bool:
+    try:
+        with open(f"/proc/{pid}/stat", "rb") as file:
+            return file.read().rpartition(b")")[2].split()[0] not in (b"Z", b"X")
+    except OSError as error:
+        return error.errno not in (errno.ENOENT, errno.ESRCH)
 
 
 def attach(file: int, mountpoint: str) -> int:

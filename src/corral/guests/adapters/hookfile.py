@@ -77,7 +77,7 @@ if [ -s {listed} ]; then
     grep -qsxF -e "$uuid" {listed}
     [ $? = 1 ] || refuse "the guest is protected, and $failure"
 fi
-places=$(sed -n '/ - fuse\.corral /!d; s/\\/\\0/g; p' {mounts}) || exit 2
+places=$(sed -n '/ - fuse\(blk\)*\.corral /!d; s/\\/\\0/g; p' {mounts}) || exit 2
 printf '%s\n' "$places" | while read -r _ _ _ _ place _; do
     [ -z "$place" ] || [ ! -e "$(printf %b "$place")"/{directory}/"$uuid" ] ||
         refuse "the guest is protected, and $failure"
