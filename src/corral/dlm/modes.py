@@ -85,7 +85,8 @@ VALUE_TRANSFER: Final[tuple[tuple[int, ...], ...]] = (
 
 
 def _conflicting(mode: int) -> int:
-    """Returns the set of modes that conflict with this one. A set has the bit (mode - IV) for each."""
+    """Returns the set of modes that conflict with this one. A set has the bit (mode - IV) for each. IV counts as
+    EX, because a recovery gives a queued conversion its mode later."""
     return sum([1 << (held - IV) for held in range(IV, EX + 1) if not COMPATIBLE[mode][held]])
 
 
