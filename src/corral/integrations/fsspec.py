@@ -23,7 +23,7 @@ from fsspec.utils import isfilelike, stringify_path
 from corral.api.gfs import Attributes
 from corral.base.time import Seconds
 from corral.integrations.volumes import BUFFER, Buffered, RawFile, Volume, Volumes
-from corral.real.permissions import Permissions, umask
+from corral.real.permissions import Permissions, new_mode_in
 from corral.sync import Files
 
 PREFIX: Final = "corral://"
@@ -275,8 +275,9 @@ class CorralFileSystem(AbstractFileSystem):
             if self.isdir(source):
                 _download_directory(source, path, read)
             else:
-                permissions = read(source).limited(0o666 & ~umask())
-                _download_directory(os.path.dirname(source), os.path.dirname(path), read)
+                permissions = read(source)
+                _download_directory(os.path.dirname(source), directory := os.path.dirname(path), read)
+                permissions = permissions.limited(0o666 & new_mode_in(directory))
                 with suppress(FileExistsError):
                     _give(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), permissions, 0o6)
         super().get_file(rpath, lpath, *more, **options)
@@ -352,7 +353,7 @@ def _download_directory(source: str, path: str, read: Callable[[str], Permission
     """Like `CorralFileSystem._copy_directory`, for a local directory."""
     if not os.path.isdir(path):
         _download_directory(os.path.dirname(source), os.path.dirname(path), read)
-        permissions = read(source).limited(~umask())
+        permissions = read(source).limited(new_mode_in(os.path.dirname(path)))
         with suppress(FileExistsError):
             os.mkdir(path, 0o700)
             _give(os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW), permissions, 0o7)

@@ -46,13 +46,8 @@ class Permissions(NamedTuple):
     @staticmethod
     def of(file: int | str | os.PathLike[str]) -> "Permissions":
         """Reads those of a descriptor or a path. Raises OSError, also if it is not known whether there is an ACL."""
-        status, acl = os.stat(file), None
-        try:
-            acl = os.getxattr(file, lists.ACCESS)
-        except OSError as error:
-            if error.errno not in (errno.ENODATA, errno.EOPNOTSUPP):
-                raise
-        return Permissions.parse(status.st_uid, status.st_gid, status.st_mode, acl)
+        status = os.stat(file)
+        return Permissions.parse(status.st_uid, status.st_gid, status.st_mode, _acl_of(file, lists.ACCESS))
 
     def give(self, descriptor: int) -> None:
         """Gives a new file the result of `for_copy`, in place of any ACL from its directory. The file keeps its owner,
@@ -66,9 +61,12 @@ class Permissions(NamedTuple):
         try:
             os.setxattr(descriptor, lists.ACCESS, copy.acl)
         except OSError as error:
-            if error.errno != errno.EOPNOTSUPP:
-                raise
             copy = copy.without_acl()
+            # ext4 reports ENOSPC for an ACL that does not fit into one block.
+            if error.errno == errno.E2BIG or (error.errno == errno.ENOSPC and os.fstatvfs(descriptor).f_bavail):
+                os.setxattr(descriptor, lists.ACCESS, copy.acl)
+            elif error.errno != errno.EOPNOTSUPP:
+                raise
         os.fchmod(descriptor, copy.mode)
 
     @property
@@ -110,8 +108,9 @@ class Permissions(NamedTuple):
         unnamed = _common(*(bits for uid, bits in source.users.items() if uid not in self.users))
         least = _common(source.other, *source.groups.values())
         other = _common(source.other, *(bits for gid, bits in source.groups.items() if gid not in self.groups))
+        named = self._named_users().items()
         return self._replace(
-            users={**self.users, **{uid: bits & source.of_user(uid) for uid, bits in self._named_users().items()}},
+            users={**self.users, **{uid: bits & source.users.get(uid, least) for uid, bits in named}},
             groups={gid: bits & unnamed & source.groups.get(gid, least) for gid, bits in self.groups.items()},
             other=self.other & unnamed & other,
         )
@@ -126,9 +125,11 @@ class Permissions(NamedTuple):
         return result
 
     def for_copy(self, uid: int, gid: int) -> "Permissions":
-        """Returns the permissions of a copy that has this owner and this group."""
+        """Returns the permissions of a copy that has this owner and this group. If the source has an ACL with room for
+        one more entry, its owner gets that, because the users of a shared file replace it in turn."""
         groups = {each: bits for each, bits in self.groups.items() if each != self.gid}
-        users = self._named_users() | {uid: self.users[self.uid]}
+        keeps_owner = self.uid and self.has_acl and len(self.acl) + lists.ENTRY.size <= lists.SIZE_MAX
+        users = {**(self.users if keeps_owner else self._named_users()), uid: self.users[self.uid]}
         return Permissions(uid, gid, users, {gid: self.groups[self.gid]} | groups, self.other).within(self)
 
     def needs_group(self, uid: int, gid: int) -> bool:
@@ -155,7 +156,18 @@ def _common(*bits: int) -> int:
     return reduce(and_, bits, ALL)
 
 
-def umask() -> int:
-    """Returns the umask without changing it, because other threads may create files meanwhile."""
-    with open("/proc/self/status", "rb") as status:
-        return next(int(line.split()[1], 8) for line in status if line.startswith(b"Umask:"))
+def _acl_of(file: int | str | os.PathLike[str], name: bytes) -> bytes | None:
+    try:
+        return os.getxattr(file, name)
+    except OSError as error:
+        if error.errno not in (errno.ENODATA, errno.EOPNOTSUPP):
+            raise
+    return None
+
+
+def new_mode_in(directory: str | os.PathLike[str]) -> int:
+    """Returns the bits that a new file in a directory may have. A default ACL takes the place of the umask."""
+    if default := _acl_of(directory, lists.DEFAULT):
+        return lists.mode_of(default)
+    with open("/proc/self/status", "rb") as status:  # `os.umask` would change it while other threads create files.
+        return ~next(int(line.split()[1], 8) for line in status if line.startswith(b"Umask:"))

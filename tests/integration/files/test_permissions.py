@@ -24,7 +24,7 @@ from corral.guests.adapters.guestfiles import GuestFiles
 from corral.guests.pure.records import MoveOrder, Moving, Stage
 from corral.snapshots import definition, directories, directory_restore, owners, qcow2, qemuconf, restoring
 from corral.snapshots.draft import Draft
-from corral.snapshots.manifest import encode
+from corral.snapshots.manifest import Owner, encode
 from corral.snapshots.replicas import adoption, importing, recovery
 from corral.snapshots.replicas.points import NOTE, Point
 from corral.snapshots.subject import GUEST, Subject
@@ -37,7 +37,7 @@ from tests.support.real.stories import Mounted
 
 pytestmark = [pytest.mark.fuse, pytest.mark.root, pytest.mark.slow, pytest.mark.filterwarnings("ignore:.*fork")]
 
-QEMU = 14
+QEMU, SWTPM = 14, 15
 FILES = ("a/b/one", "a/b/two", "a/three", "a/c/four")
 ROUNDS = range(sized(4, 100))
 numbers = count()
@@ -183,8 +183,16 @@ def test_a_clone_is_as_private_as_its_source(trees, monkeypatch):
                 assert but(12, access(to / f"{old.name}.user")) <= allowed, "ACCESS-9"
     os.umask(0o027)
     Rights(0, 0, 0o666).put_on(old)
-    cloning.clone(old, to / "masked")
-    assert (to / "masked").stat().st_mode == 0o100640
+    cloning.clone(old, masked := trees.mount / f"masked{next(numbers)}")
+    assert masked.stat().st_mode == 0o100640
+
+
+def test_the_umask_takes_nothing_from_the_users_of_a_default_acl(trees):
+    """Such an ACL is the usual way to let QEMU write to each new image."""
+    os.umask(0o022)
+    (template := trees.place() / "template").write_text("image")
+    cloning.clone(template, new := template.with_name("new"))
+    assert access(new) == access(template) >= {(11, (), 2)}
 
 
 @caught_by("ACCESS-9", test_a_clone_is_as_private_as_its_source)
@@ -292,9 +300,9 @@ def test_a_new_file_from_a_point_is_as_private_as_its_original(trees, site):
             assert but(new.stat().st_uid, access(new)) <= access(there / new.read_text()), "ACCESS-10"
 
 
-def guest_in(top, mounts):
+def guest_in(top, mounts, devices=""):
     """Returns the definition and the files of a guest whose disks are the FILES of a tree."""
-    disks = "".join(
+    disks = devices + "".join(
         f"<disk type='file'><driver type='raw'/><source file='{top / name}'/><target dev='vd{letter}'/></disk>"
         for letter, name in zip("abcd", FILES, strict=True)
     )
@@ -304,22 +312,14 @@ def guest_in(top, mounts):
 
 
 def test_recovered_files_and_directories_are_as_private_as_their_originals(trees, site, without_acls, monkeypatch):
-    monkeypatch.setattr(recovery, "virsh", lambda *_: "")
-    monkeypatch.setattr(hook, "mount_table", lambda: {str(trees.mount): ("0:99", "/")})
     for turn in ROUNDS:
-        top = trees.tree()
+        inner = (top := trees.tree()) / "a"
         if turn % 2:  # The directory of a guest stands for "a", and for the one above it.
-            known, files = guest_in(top, {"data": trees.mount})
-            site.subject, inner = files.subject, top / "a"
-            files.subject.lock(["data"])
-            with closing(Draft(files.subject, sources := files.sources(known), f"at{next(numbers)}", None)) as draft:
-                draft.finish(sources)
-                draft.commit("web", "off", known)
-            files.subject.unlock()
+            point = point_of_guest(trees, site, top, monkeypatch)
         else:
-            snapshot(subject := subject_of(trees, inner := top / "a"))
-            site.subject = subject
-        point = Point(Path(site.sender().send().point))
+            site.subject = subject_of(trees, inner)
+            snapshot(site.subject)
+            point = Point(Path(site.sender().send().point))
         for place in (trees.place(), without_acls):
             trees.moments.clear()
             recovery.Recovery(point, recovery.Order(to := place / f"new{next(numbers)}"), print).run()
@@ -348,6 +348,53 @@ def test_an_open_directory_returns_open_unless_its_point_lacks_its_permissions(t
     lines = recovery.Recovery(Point(point.path), recovery.Order(place / "old"), print).run()
     assert (access(place / "old"), "is private" in lines[0]) == (set(), True), "REPL-8"
     assert qemu_reaches(place / "old/a/b", place, 1)
+
+
+def point_of_guest(trees, site, top, monkeypatch, devices=""):
+    monkeypatch.setattr(recovery, "virsh", lambda *_: "")
+    monkeypatch.setattr(hook, "mount_table", lambda: {str(trees.mount): ("0:99", "/")})
+    known, files = guest_in(top, {"data": trees.mount}, devices)
+    site.subject = files.subject
+    files.subject.lock(["data"])
+    with closing(Draft(files.subject, sources := files.sources(known), f"at{next(numbers)}", None)) as draft:
+        draft.finish(sources)
+        draft.commit("web", "off", known)
+    files.subject.unlock()
+    return Point(Path(site.sender().send().point))
+
+
+@pytest.mark.skipif(not shutil.which("qemu-img"), reason="needs qemu-img")
+def test_swtpm_reaches_its_state_in_a_private_directory_and_no_image(trees, site, monkeypatch):
+    qemuconf.PATH.write_text(f'user = "+{QEMU}"\nswtpm_user = "+{SWTPM}"\n')
+    (state := (top := trees.tree()) / "tpm").mkdir(0o700)
+    (state / "tpm2-00.permall").write_text("keys")
+    for path in (top, *top.glob("a/**/*")):
+        Rights(0, 0, 0o755 if path.is_dir() else 0o644).put_on(path)
+    Rights(QEMU, 0, 0o700).put_on(top / "a")
+    tpm = f"<tpm><backend type='emulator' version='2.0'><source type='dir' path='{state}'/></backend></tpm>"
+    base = f"<disk type='file'><driver type='qcow2'/><source file='{top}/a/overlay'/><target dev='sda'/></disk>"
+    (top / "a/base").write_text("private")
+    qcow2.create_overlay(str(top / "a/overlay"), str(top / "a/base"), "raw", 512)
+    point, place = point_of_guest(trees, site, top, monkeypatch, tpm + base), trees.place()
+    recovery.Recovery(point, recovery.Order(to := place / "new"), print).run()
+    shutil.chown(to / "tpm-state-0", SWTPM)  # libvirt does this at each start.
+    assert (SWTPM, (), 2) in access(to / "tpm-state-0", place, [(SWTPM, ())])
+    assert qemu_reaches(to / "base", place, 4)
+    assert not any(access(to / name, place, [(SWTPM, ())]) for name in ("base", "three")), "REPL-8"
+
+
+def test_a_point_with_the_longest_acls_and_many_directories_above_is_recovered(trees, site, tmp_path):
+    for path in (top := trees.tree(), *top.rglob("*")):
+        Rights(11, 21, 0o750, generous_acl(range(1000, 1254), range(1000, 1253))).put_on(path)
+    site.subject = subject_of(trees, top)
+    snapshot(site.subject)
+    point = Point(Path(site.sender().send().point))
+    forged = (*point.note.manifest.above, *200 * point.note.manifest.above[:1], Owner(-2, 1 << 40, -1))
+    rewrite(point.path / NOTE, encode(replace(point.note, manifest=replace(point.note.manifest, above=forged))))
+    for place in (trees.place(), trees.place(tmp_path)):
+        recovery.Recovery(Point(point.path), recovery.Order(to := place / "new"), print).run()
+        assert access(to / FILES[0], place) <= access(top / FILES[0], top), "REPL-8"
+        assert qemu_reaches(to / "a/b", place, 1)
 
 
 def test_a_moved_file_is_as_private_as_before(trees, tmp_path, monkeypatch):

@@ -8,6 +8,7 @@ import socket
 import subprocess
 import sys
 from pathlib import Path
+from random import Random
 
 import pytest
 
@@ -16,6 +17,8 @@ from tests.integration.commands import command
 from tests.integration.fuse_support import Server, mountpoint_in
 from tests.integration.localdisk import loop_device
 from tests.support import proxmox
+from tests.support.forms import sized
+from tests.support.models.permissions import DEFAULT, Rights, generous_acl, random_rights
 from tests.support.real.stories import give_up
 
 PLUGIN = Path(corral.__file__).parent / "deploy/CorralPlugin.pm"
@@ -232,10 +235,24 @@ def test_linked_clones_depend_on_nothing_and_snapshots_follow_their_image(hosts)
     ]
     assert all((one.images / name).read_bytes() == b"a" * SIZE for name in one.files())
     assert (one.images / "101/vm-101-disk-1.raw").stat().st_mode & 0o777 == 0o600
-    made = (one.images / "101", one.images / "102/vm-102-disk-0.raw.snapshots")
-    assert [each.stat().st_mode & 0o777 for each in made] == [0o700, 0o700], "ACCESS-8"
     one.call("free_image", "data", one.scfg, "102/vm-102-disk-0.raw", 0, "raw")
     assert os.listdir(one.images) == ["101"]
+
+
+def test_snapshots_clones_and_rollbacks_are_as_private_as_their_image(hosts):
+    one, random = hosts[0], Random(1)
+    for directory in (one.images, one.images / "100"):
+        os.setxattr(directory, DEFAULT, generous_acl())
+    for turn in range(sized(3, 30)):
+        (old := random_rights(random)).put_on(one.images / DISK)
+        one.on("volume_snapshot", DISK, name := f"s{turn}")
+        clone = one.images / one.on("clone_image", DISK, 101 + turn, name)
+        one.on("volume_snapshot_rollback", DISK, name)
+        snapshot = one.images / f"{DISK}.snapshots/{name}.raw"
+        assert all(Rights.of(each).access() <= old.access() for each in (snapshot, clone, one.images / DISK)), (
+            "ACCESS-8"
+        )
+        assert not Rights.of(snapshot.parent).access() | Rights.of(clone.parent).access(), "ACCESS-8"
 
 
 def test_other_formats_are_left_to_proxmox(hosts):

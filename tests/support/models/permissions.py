@@ -18,6 +18,11 @@ class Rights(NamedTuple):
     mode: int
     acl: bytes = b""
 
+    @staticmethod
+    def of(path):
+        status, acl = os.stat(path), os.getxattr(path, ACCESS) if ACCESS in os.listxattr(path) else b""
+        return Rights(status.st_uid, status.st_gid, status.st_mode & 0o777, acl)
+
     def allows(self, uid, gids, bit):
         """Follows acl_permission_check of Linux, which skips an ACL whose mask is empty."""
         mask = self.mode >> 3
@@ -59,8 +64,8 @@ def random_rights(random, *, is_directory=False):
     return Rights(random.choice((0, *USERS)), random.choice(GROUPS), owner << 6 | group << 3 | other, acl)
 
 
-def generous_acl():
-    """Returns an ACL that gives everything to each of USERS and GROUPS."""
-    entries = [(OWNER, NO_ID), *((USER, each) for each in USERS), (OWNING_GROUP, NO_ID)]
-    entries += [*((GROUP, each) for each in GROUPS), (MASK, NO_ID), (OTHER, NO_ID)]
+def generous_acl(users=USERS, groups=GROUPS):
+    """Returns an ACL that gives everything to each of these."""
+    entries = [(OWNER, NO_ID), *((USER, each) for each in users), (OWNING_GROUP, NO_ID)]
+    entries += [*((GROUP, each) for each in groups), (MASK, NO_ID), (OTHER, NO_ID)]
     return b"\2\0\0\0" + b"".join(struct.pack("<HHI", tag, 7, number) for tag, number in entries)

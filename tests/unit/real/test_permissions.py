@@ -1,5 +1,6 @@
 """The permissions of a copy, compared with a model of the check that Linux makes."""
 
+import asyncio
 import errno
 import os
 from random import Random
@@ -7,8 +8,12 @@ from random import Random
 import pytest
 
 from corral import Permissions
+from corral.corrald.configfile import RealConfigFile
+from corral.ipc.condition import FileCondition, FileState
+from corral.node.membership.configfile import FilePlan
+from corral.real.logfiles import LogFiles
 from corral.snapshots import owners
-from tests.support.models.permissions import GROUPS, USERS, Rights, random_rights
+from tests.support.models.permissions import DEFAULT, GROUPS, USERS, Rights, generous_acl, random_rights
 from tests.support.plants import source
 from tests.support.plants.beside import caught_by
 
@@ -54,6 +59,36 @@ def test_plant_another_group_gets_the_bits_of_the_former_one(monkeypatch):
 @pytest.mark.parametrize(("mode", "needs_group"), [(0o600, False), (0o644, False), (0o640, True), (0o604, True)])
 def test_a_copy_takes_the_group_of_its_source_only_if_that_matters(mode, needs_group):
     assert Permissions.parse(11, 21, mode).needs_group(0, 0) == needs_group
+
+
+def test_the_users_who_share_a_file_by_its_acl_may_replace_it_in_turn():
+    shared = Rights(11, 21, 0o770, generous_acl((11, 12), ()))
+    assert access(Permissions.parse(*shared).for_copy(12, 21)) == shared.access()
+
+
+async def compact_log(path):
+    files = LogFiles(str(path))
+    with files.opened(locked=True):
+        files.replace(b"new")
+    await files.close()
+    os.unlink(f"{path}.lock")
+
+
+async def replace_configuration(path):
+    await (file := RealConfigFile(path)).update(lambda _: FilePlan(FileCondition(FileState.CURRENT, ""), "new", True))
+    await file.close()
+
+
+@pytest.mark.root
+@pytest.mark.parametrize("make", [compact_log, replace_configuration])
+def test_a_file_that_corral_replaces_stays_as_private(tmp_path, make):
+    random = Random(1)
+    os.setxattr(tmp_path, DEFAULT, generous_acl())
+    (path := tmp_path / "file").write_text("old")
+    for _ in range(10):
+        (old := random_rights(random)).put_on(path)
+        asyncio.run(make(path))
+        assert all(Rights.of(each).access() <= old.access() for each in tmp_path.glob("file*")), "ACCESS-8"
 
 
 def test_an_acl_that_cannot_be_read_does_not_count_as_missing(tmp_path, monkeypatch):

@@ -23,7 +23,7 @@ from corral.base.errors import ClusterError
 from corral.fuse.ioctl.framing import CAUSES, Ioctl, unpack
 from corral.fuse.restart.ledger import CLONED, CLONING, PREPARING, UNPREPARED, Ledger
 from corral.real import syscalls
-from corral.real.permissions import Permissions, umask
+from corral.real.permissions import Permissions, new_mode_in
 
 SIZE: Final = 512
 COMMAND: Final = 2 << 30 | SIZE << 16 | ord("j") << 8 | 5  # _IOR('j', 5, char[512])
@@ -114,8 +114,8 @@ class Clone:
     finished in one short pause. Both paths lie on one mount of corral. All methods block, and raise ClusterError.
 
     The target appears with `keep`. Without that call, nothing remains after `close` or the end of the process.
-    It belongs to the caller, and has the permissions of the source without those of the umask (`Permissions.give`).
-    With `private` it has the mode 600 instead."""
+    It belongs to the caller, and has the permissions of the source (`Permissions.give`), as far as the umask or the
+    default ACL of its directory allows. With `private` it has the mode 600 instead."""
 
     def __init__(
         self, source: str | os.PathLike[str], target: str | os.PathLike[str], *, private: bool = False
@@ -204,7 +204,7 @@ class Clone:
             raise ClusterError(f"the clone {self._target} is not finished; call `finish` first")
         with self._explained():
             if not self._is_private:
-                Permissions.of(self._reader).limited(~umask()).give(self._writer)
+                Permissions.of(self._reader).limited(new_mode_in(Path(self._target).parent)).give(self._writer)
             if not self._has_name:
                 # Python follows the link only if it gets a descriptor, which an absolute path then ignores.
                 os.link(f"/proc/self/fd/{self._writer}", self._target, src_dir_fd=self._writer)

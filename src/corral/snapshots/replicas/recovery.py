@@ -2,7 +2,8 @@
 
 A point is not trusted (REPL-3). The clones are checked in a directory to which no other user has access.
 
-REPL-8  A recovered directory is as private as its original and those above that, except for the user of QEMU.
+REPL-8  A recovered directory is as private as its original and those above that, except for the user of QEMU. That
+        of swtpm may pass it if its state lies there.
 """
 
 import errno
@@ -73,6 +74,7 @@ class Recovery:
         self._manifest: Final = point.note.manifest
         self._lines: Final[list[str]] = []
         self._directories: Final = [order.to]
+        self._swtpm: Final[set[int]] = set()  # These users pass `to` on their way to the state of a TPM.
         self._places: Final = {item.path: order.to / item.path for item in self._manifest.items}
 
     def run(self) -> list[str]:
@@ -140,6 +142,7 @@ class Recovery:
             states[source.attrib["path"]] = to / f"tpm-state-{index}"
             source.set("path", str(to / f"tpm-state-{index}"))
             own.add(source.attrib["path"])
+            self._swtpm.update(qemuconf.swtpm_uids())
         of_tpm = {
             item.path: new / PurePath(os.path.normpath(item.link or item.named)).relative_to(old)
             for item in items
@@ -210,7 +213,8 @@ class Recovery:
             originals = {self._hidden(place): owners for place, owners in self._originals().items()}
             for directory in reversed(self._directories):
                 for each, _, _ in os.walk(self._hidden(directory), topdown=False):
-                    _open_directory(Path(each), originals.get(Path(each), [None]))
+                    passing = self._swtpm if Path(each) == self._hidden(self._order.to) else ()
+                    _open_directory(Path(each), originals.get(Path(each), [None]), passing)
                 undoing.callback(shutil.rmtree, self._hidden(directory).rename(directory), ignore_errors=True)
                 sync_directory(directory.parent)
             undoing.pop_all()
@@ -218,16 +222,22 @@ class Recovery:
     def _originals(self) -> dict[Path, list[Owner | None]]:
         """Returns the owner of the original of each new directory, and then those of the other directories that it
         stands for. An owner that the point lacks is None."""
-        manifest, found = self._manifest, dict[Path, list[Owner | None]]()
+        manifest, found = self._manifest, dict[Path, dict[str, None]]()
         # The path of a guest's file begins with its datastore, and no directory lies above that.
         top = (Owner(0, 0, 0o755),) if manifest.definition else manifest.above or (None,)
         for item in manifest.items:
-            owners = [*(manifest.directories.get(str(each)) for each in PurePath(item.path).parents[:-1]), *top]
+            paths = [*map(str, PurePath(item.path).parents)]
             for at, place in enumerate(self._places[item.path].parents):
-                found.setdefault(place, []).extend(owners[at : None if place == self._order.to else at + 1])
+                stands_for = paths[at : None if place == self._order.to else at + 1]
+                found.setdefault(place, {}).update(dict.fromkeys(stands_for))
                 if place in self._directories:
                     break
-        return {place: owners for place, owners in found.items() if owners}
+        known = {path: (owner,) for path, owner in manifest.directories.items()} | {".": top}
+        return {
+            place: [owner for path in paths for owner in known.get(path, (None,))]
+            for place, paths in found.items()
+            if paths
+        }
 
     def _clone(self, item: Item) -> None:
         path = self._hidden(self._places[item.path])
@@ -244,18 +254,23 @@ class Recovery:
             permissions = permissions_of(item.owner)
             if os.geteuid() == 0:
                 os.fchown(file, permissions.uid, permissions.gid)
+            if self._swtpm:  # The directory no longer keeps all other users out.
+                permissions = for_qemu(permissions.limited(0o770), permissions.other & 0o4)
             permissions.limited(0o660 if item.is_written else 0o664).give(file)
             os.fsync(file)
 
 
-def _open_directory(path: Path, originals: Iterable[Owner | None]) -> None:
+def _open_directory(path: Path, originals: Iterable[Owner | None], passing: Iterable[int]) -> None:
     """Opens a new directory to the users who could reach and enter all its originals, and to QEMU (REPL-8). Only the
-    caller may change it, because a user whom the point names could otherwise put links into it (REPL-3)."""
+    caller may change it, because a user whom the point names could otherwise put links into it (REPL-3). The
+    users `passing` may only enter it."""
     me, private = os.geteuid(), Owner(os.geteuid(), os.getegid(), 0o700)
     model, *others = (permissions_of(each or private) for each in originals)
     permissions = model.for_copy(me, model.gid).behind(others).admitting(me, 0o7)
     if all(each.of_user(model.uid) & 1 for each in others):
         permissions = permissions.admitting(model.uid, model.of_user(model.uid) & PASS)
+    for uid in passing:
+        permissions = permissions.admitting(uid, 1)
     with opened(path) as directory:
         disinherit(directory)
         for_qemu(permissions, PASS).limited(0o755).give(directory)
