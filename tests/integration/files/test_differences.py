@@ -104,6 +104,7 @@ def test_pages_of_a_file_that_has_become_immutable_are_reported_to_the_program_a
             pages[0] = 1
         with pytest.raises(OSError, match=r"not permitted|Input/output"):
             os.fsync(file)
+        until(lambda: os.pread(file, 1, 0) == b"\0", "the refused page leaves the cache, because no other node has it")
 
     def check():
         answer = command("--socket", str(mounted.layout.node(2).socket), "health", "--json", check=False)

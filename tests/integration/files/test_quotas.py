@@ -2,10 +2,8 @@
 
 import errno
 import json
-import mmap
 import os
 import subprocess
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -75,21 +73,3 @@ def test_the_guide(where: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     finally:
         os.seteuid(0)
         os.chdir("/")
-
-
-def test_a_refused_mapped_page_leaves_the_cache(where: Path) -> None:
-    """Otherwise this node would read bytes that the disk and the other nodes do not have."""
-    (where / "small").mkdir()
-    quota("on", where)
-    assert quota("set", where / "small", "--directory", "--size=0.5M")["quotas"][0]["limit_bytes"] == MIB // 2
-    path = where / "small" / "mapped"
-    with path.open("w+b") as file:
-        file.truncate(2 * MIB)
-        with mmap.mmap(file.fileno(), 0) as mapped:
-            mapped[:] = b"x" * len(mapped)
-            with pytest.raises(OSError, match=os.strerror(errno.EDQUOT)):
-                mapped.flush()
-        deadline = time.monotonic() + 10
-        while os.pread(file.fileno(), 2 * MIB, 0).count(b"x") > MIB // 2:
-            assert time.monotonic() < deadline
-            time.sleep(0.01)
