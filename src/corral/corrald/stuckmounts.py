@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from corral.fuse.mounting import abort_connection
-from corral.fuse.mounttable import mounts
+from corral.fuse.mounttable import mounts, own_entry
 from corral.fuse.servername import connection_of, servers_among
 from corral.real.proc import procfs
 from corral.real.proc.participants import parse_lines
@@ -46,8 +46,11 @@ def _look(participants: Path, before: dict[int, int]) -> dict[int, int]:
     stuck = {pid: connection for pid in pids if (connection := connection_of(pid)) and _is_stuck(pid)}
     if lasting := {connection for pid, connection in stuck.items() if before.get(pid) == connection}:
         lasting -= servers_among(procfs.pids()).keys()
-        for entry in {each.device: each for each in mounts() if each.is_corral}.values():
-            if entry.device in lasting and abort_connection(entry):
+        # A detached fuseblk counts too, because its unmount would hold every sync(2) of the host.
+        detached = (own_entry(connection, "a detached mount", "") for connection in lasting)
+        known = {each.device: each for each in (*(it for it in detached if it.has_device), *mounts())}
+        for entry in known.values():
+            if entry.device in lasting and entry.is_corral and abort_connection(entry):
                 log.warning("%s is aborted, because its process was killed and cannot end", entry.path)
     return stuck
 
