@@ -30,6 +30,7 @@ from corral.mount.control import (
     end_mounts,
     log_of,
     refuse_waiting,
+    scope,
     silent,
     start_mount,
 )
@@ -155,8 +156,8 @@ class Mounts:
             end_left_behind(str(files.socket), files.participants, self._layout.disk, self._progress)
             start_mount(
                 str(files.socket), self._layout.disk, files.mount,
-                log=files.mount_log, pid_file=files.mount_pid, enter=self._enter(node), progress=self._progress,
-                options=options,
+                log=files.mount_log, pid_file=files.mount_pid, enter=(*scope(self._progress), *self._enter(node)),
+                progress=self._progress, options=options,
             )  # fmt: skip
 
     def _without_corrald(self, node: NodeId) -> AbstractContextManager[None]:

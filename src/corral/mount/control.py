@@ -196,7 +196,7 @@ def mount_in_background(
     `attempts` in all, because the cluster also evicts healthy mounts, and a boot would leave the filesystem out."""
     log = log_of(participants, mountpoint)
     name = name or callers.given_name(str(device))
-    enter = [*_scope(progress), "env", f"{callers.DEVICE_NAME}={name}", f"{callers.REPLACES}={replaces}"]
+    enter = [*scope(progress), "env", f"{callers.DEVICE_NAME}={name}", f"{callers.REPLACES}={replaces}"]
     enter += [f"{callers.AUTOMATIC}=1"] * callers.is_automatic()  # Its scope no longer shows the unit.
     with processes.alone(log):
         refuse_used(mountpoint)  # again, because another command may have mounted it in the meantime
@@ -216,7 +216,8 @@ def mount_in_background(
                 return
 
 
-def _scope(progress: Progress) -> tuple[str, ...]:
+def scope(progress: Progress) -> tuple[str, ...]:
+    """Returns the beginning of the command line of a mount (HOST-1)."""
     try:
         return scopes.for_mount()
     except scopes.NoScope as error:

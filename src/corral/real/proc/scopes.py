@@ -1,7 +1,8 @@
 """Gives the processes of a mount a unit of systemd of their own.
 
 HOST-1  A mount in the background does not belong to the login or the service that made it. systemd ends those
-        whatever uses the mount, and the logins first at a shutdown.
+        whatever uses the mount, and the logins first at a shutdown. It also freezes the logins before a suspend, whose
+        sync(2) would then wait for the mount for ever.
 """
 
 import os
