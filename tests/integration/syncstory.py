@@ -22,10 +22,11 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from pathlib import Path
 
+from corral.base.errors import ClusterError
 from corral.fuse import mounting
 from corral.fuse.mounttable import BLOCK_SUBTYPE, mounted_at
 from corral.fuse.servername import GUARDIAN, is_of_mount
-from corral.fuse.syncing.program import HOLDER_NAME, SERVER_NAME
+from corral.fuse.syncing.program import HOLDER_NAME, SERVER_NAME, SPARE_NAME
 from corral.mount import images, servers
 from corral.real import syscalls
 from corral.real.proc import procfs
@@ -53,6 +54,10 @@ def named(name: str) -> list[int]:
     return [pid for pid in procfs.pids() if procfs.name_of(pid) == name.encode() and not procfs.has_died(pid)]
 
 
+def of_block() -> list[int]:
+    return named(SERVER_NAME) + named(HOLDER_NAME) + named(SPARE_NAME)
+
+
 def loop_devices() -> list[str]:
     return [each.parent.name for each in Path("/sys/block").glob("loop*/loop")]
 
@@ -60,6 +65,10 @@ def loop_devices() -> list[str]:
 def contains(disk: Path, content: bytes) -> bool:
     with disk.open("rb") as file, mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ) as image:
         return image.find(content) >= 0
+
+
+def kilobytes(path: str, field: str) -> int:
+    return int(Path(path).read_text().partition(f"{field}:")[2].split()[0])
 
 
 def sync() -> int:
@@ -113,7 +122,7 @@ class Host:
         in_time(lambda: mounting.unmount(str(self.path), lazy=lazy))
 
     def require_nothing_left(self) -> None:
-        until(lambda: not (loop_devices() or named(SERVER_NAME) or named(HOLDER_NAME)), "the end of the block", SECONDS)
+        until(lambda: not (loop_devices() or of_block()), "the end of the block", SECONDS)
         until(lambda: not servers.servers(), "the end of the mount", SECONDS)
         in_time(sync)
 
@@ -166,9 +175,11 @@ def plain(host: Host) -> None:
     host.require_both()
     changes = [(host.write(), threads.submit(call)) for call in (sync, host.syncfs) * 2]
     assert all(call.result(SECONDS) == 0 and host.has(content) for content, call in changes)
-    used = [int(procfs.status_of(pid)["VmRSS"][0]) << 10 for pid in named(SERVER_NAME) + named(HOLDER_NAME)]
-    assert len(used) == 2
-    assert sum(used) < MEMORY_MAX, used
+    own = [kilobytes(f"/proc/{pid}/smaps_rollup", "Pss_Anon") for pid in of_block()]
+    code = max(kilobytes(f"/proc/{pid}/status", "RssFile") for pid in of_block())  # They share that of Python.
+    print("kilobytes of the processes of the block:", own, code, flush=True)
+    assert len(own) == 3
+    assert (sum(own) + code) << 10 < MEMORY_MAX
 
 
 @step
@@ -230,8 +241,8 @@ def dirty_pressure(host: Host) -> None:
 def memory_pressure(host: Host) -> None:
     """A program takes the rest of the memory again and again, until the kernel kills it. A file has most of the memory,
     because a process in user mode cannot map so many pages."""
-    helpers, ballast = named(SERVER_NAME) + named(HOLDER_NAME), syscalls.memfd_create("ballast")
-    available = int(Path("/proc/meminfo").read_text().partition("MemAvailable:")[2].split()[0]) << 10
+    helpers, ballast = of_block(), syscalls.memfd_create("ballast")
+    available = kilobytes("/proc/meminfo", "MemAvailable") << 10
     os.posix_fallocate(ballast, 0, available - (80 << 20))
     for _ in range(2):
         with subprocess.Popen(["choom", "-n", "1000", "tail", "/dev/zero"]) as greedy:
@@ -241,7 +252,7 @@ def memory_pressure(host: Host) -> None:
                 assert host.has(content)
         assert greedy.returncode == -signal.SIGKILL
     os.close(ballast)
-    assert helpers == named(SERVER_NAME) + named(HOLDER_NAME)
+    assert helpers == of_block()
 
 
 @step
@@ -274,7 +285,7 @@ def last_in_its_namespace(host: Host) -> None:
                     found[name] = pid
         return found
 
-    for last in ("corral", GUARDIAN, SERVER_NAME):
+    for last in ("corral", GUARDIAN, SERVER_NAME, SPARE_NAME):
         disk.unlink(missing_ok=True)
         images.mkfs(disk, 32 << 20, cluster="local", name="alone", journals=1, tell=lambda _: None)
         subprocess.run(["unshare", "--mount", *mount], check=True, capture_output=True)
@@ -290,24 +301,27 @@ def last_in_its_namespace(host: Host) -> None:
 
 @step
 def stopped_helpers(host: Host) -> None:
-    for name in (SERVER_NAME, HOLDER_NAME):
+    for name in (SERVER_NAME, HOLDER_NAME, SPARE_NAME):
         content = host.write()
         os.kill(*named(name), signal.SIGSTOP)
         assert in_time(host.syncfs) == 0
         assert host.has(content)
+    host.unmount()
+    host.require_nothing_left()
+    host.mount()
 
 
 @step
 def restart(host: Host) -> None:
-    """No sync fails, and the same two processes go on."""
-    helpers, before, content = named(SERVER_NAME) + named(HOLDER_NAME), host.server, host.write()
+    """No sync fails, and the same processes go on."""
+    helpers, before, content = of_block(), host.server, host.write()
     restarting = threads.submit(command, "node", "restart", "1", f"--dir={host.nodes.layout.root}")
     while waits(restarting):
         assert in_time(host.syncfs) == 0
         assert host.has(content)
     restarting.result()
     host.wait_for_successor(before)
-    assert helpers == named(SERVER_NAME) + named(HOLDER_NAME)
+    assert helpers == of_block()
     host.require_both()
 
 
@@ -334,6 +348,9 @@ def lose(host: Host, name: str) -> None:
         syncing = threads.submit(host.syncfs)
         assert waits(syncing)
         os.kill(*named(name), signal.SIGKILL)
+        until(lambda: not named(name), f"the end of {name}", SECONDS)
+        later = [threads.submit(call) for call in (host.syncfs, host.syncfs, sync)]
+        assert all(map(waits, [syncing, *later])), "FUSE-58"
     assert syncing.result(SECONDS) or host.has(content)
     until(lambda: "SYNC_IMPAIRED" in host.codes(), "the report", SECONDS)
     assert host.has(content)
@@ -383,15 +400,21 @@ def unmount_in_restart(host: Host) -> None:
         assert in_time(host.syncfs) == 0
         host.unmount()
     host.require_nothing_left()
-    host.nodes.wait(1, [1, 2])
-    host.mount()
+
+    def has_mounted() -> bool:
+        with contextlib.suppress(ClusterError):  # corrald may still be restarting.
+            host.mount()
+            return True
+        return False
+
+    until(has_mounted, "a new mount", SECONDS)
     restarting.result(SECONDS)
 
 
 @step
 def all_killed(host: Host) -> None:
     host.write()
-    pids = [host.server, *named(GUARDIAN), *named(SERVER_NAME), *named(HOLDER_NAME)]
+    pids = [host.server, *named(GUARDIAN), *of_block()]
     with stopped(*pids):
         syncing = threads.submit(sync)
         assert waits(syncing)
@@ -427,7 +450,7 @@ def random_faults(host: Host) -> None:
         restart = threads.submit(command, "node", "restart", "1", directory, check=False) if has_restart else None
         time.sleep(rng.random() * (12 if has_restart else 1))
         living = [pid for pid in procfs.pids() if is_of_mount(pid) and not procfs.has_died(pid)]
-        victim = rng.choice([*living, *named(SERVER_NAME), *named(HOLDER_NAME)])
+        victim = rng.choice([*living, *of_block()])
         print(f"  {number.name} to {procfs.name_of(victim).decode()}{' in a restart' * has_restart}", flush=True)
         with contextlib.suppress(ProcessLookupError):
             os.kill(victim, number)

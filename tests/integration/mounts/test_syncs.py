@@ -17,7 +17,7 @@ from tests.support.forms import sized
 from tests.support.real import usermode
 from tests.support.real.stories import Mounted
 
-STEPS = sized("plain mapped other_tools last_in_its_namespace stopped_helpers failure holder_killed no_quorum", "")
+STEPS = sized("plain mapped other_tools last_in_its_namespace stopped_helpers failure server_killed no_quorum", "")
 SECONDS = 1200
 SCRIPT = f"""
 mount -t proc none /proc

@@ -173,7 +173,11 @@ class Block:
             each.settimeout(20)
         channel.setblocking(False)
         self._to_holder = os.dup(holder.fileno())
-        self._server = program.Server(connection.fileno(), channel.fileno(), self._to_holder, holder.fileno())
+        from_server, self.to_spare = (stack.enter_context(each) for each in pair())
+        self.spare = threading.Thread(target=program.outlast, args=(channel.fileno(), from_server.fileno()))
+        self._server = program.Server(
+            connection.fileno(), channel.fileno(), self._to_holder, holder.fileno(), self.to_spare.fileno()
+        )
         self.thread = threading.Thread(target=self._server.run, daemon=True)
         self.thread.start()
 
@@ -258,6 +262,21 @@ def test_a_write_does_not_wait_for_killed_processes_that_keep_the_channel_open(b
             user.kill()
             block.thread.join(seconds)
         assert not block.thread.is_alive()
+
+
+@pytest.mark.parametrize("is_killed", [True, False])
+def test_the_spare_outlasts_the_server_until_the_mount_has_ended_the_block_or_has_died(block, is_killed):
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as mount:
+        block.mount.send(ANSWER.pack(USER, mount.pid))
+        block.write(2)
+        block.dirty()
+        block.to_spare.close()
+        block.spare.start()
+        block.spare.join(3 * program.REPEAT_S)
+        assert block.spare.is_alive(), "FUSE-58"
+        mount.kill() if is_killed else block.mount.shutdown(socket.SHUT_RDWR)
+        block.spare.join(20)
+        assert not block.spare.is_alive()
 
 
 def test_without_a_holder_a_write_waits_until_the_mount_has_ended_well(block, monkeypatch):

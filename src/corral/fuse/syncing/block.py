@@ -56,7 +56,7 @@ class DirtyBlock:
 
     @property
     def is_lost(self) -> bool:
-        """Returns whether one of the two processes has ended."""
+        """Returns whether the server or the holder has ended."""
         named = (self.facts.server, SERVER_NAME), (self.facts.holder, HOLDER_NAME)
         return any(procfs.shows_end(procfs.fields_of(pid)) or procfs.name_of(pid) != it.encode() for pid, it in named)
 
@@ -65,8 +65,8 @@ class DirtyBlock:
         return self.channel.fileno() >= 0
 
     async def serve(self, commit: Callable[[], Awaitable[int]]) -> None:
-        """Answers each sync with the result of `commit`, which is 0 or an errno. Returns when one of the two processes
-        is lost. If that is the holder, all syncs wait from then on, until `end`."""
+        """Answers each sync with the result of `commit`, which is 0 or an errno. Returns when the server or the holder
+        is lost. All syncs wait from then on, until `end`."""
         tasks = [asyncio.create_task(self._answer(commit)), asyncio.create_task(self._watch())]
         try:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)

@@ -1,18 +1,20 @@
-"""The two processes of a dirty block (docs/internals/design/fuse/sync.md).
+"""The three processes of a dirty block (docs/internals/design/fuse/sync.md).
 
     python -I -S program.py MOUNTPOINT CONNECTION FILE CHANNEL
 
 The *server* answers the FUSE connection of a hidden file with one page. The *holder* has a loop device on that file
 open, and keeps the page of the device dirty. So each sync(2) of the host sends a WRITE to the server, and waits for the
-reply. The holder prints the number of the device and both pids, or the reason why there is no device.
+reply. The *spare* only keeps the connection open. The holder prints the number of the device, the pid of the server and
+its own, or the reason why there is no device.
 
   FUSE-53  A WRITE of the dirty block succeeds only after the page is dirty again, and the mount has then confirmed a
            commit or its orderly end.
   FUSE-54  The server never has the loop device open, and the holder never has the connection.
+  FUSE-58  The loss of one process releases no sync before the mount has ended the block, or has died.
 
 The last user of a device writes its dirty page. Without FUSE-54, a killed process could wait there for itself, and
-every sync(2) of the host would wait behind it. Each mount has these two processes, so they import nothing of
-corral, which would double their memory.
+every sync(2) of the host would wait behind it. Each mount has these processes, so they import nothing of corral,
+which would double their memory.
 """
 
 import errno
@@ -31,6 +33,7 @@ from typing import Final, final
 
 SERVER_NAME: Final = "corral-sync"
 HOLDER_NAME: Final = "corral-loop"
+SPARE_NAME: Final = "corral-spare"
 LOOP_CONTROL: Final = "/dev/loop-control"
 SIZE: Final = mmap.PAGESIZE
 
@@ -82,11 +85,12 @@ class Server:
     A killed process keeps the channel open while one of its threads waits in the kernel, perhaps for this block. So the
     block also ends when a write waits and all processes that may answer have died."""
 
-    def __init__(self, connection: int, channel: int, to_holder: int, from_holder: int) -> None:
+    def __init__(self, connection: int, channel: int, to_holder: int, from_holder: int, to_spare: int) -> None:
         self._connection: Final = connection
         self._channel: Final = channel
         self._to_holder: Final = to_holder
         self._from_holder: Final = from_holder
+        self._to_spare: Final = to_spare
         self._readers: Final[dict[int, Callable[[], None]]] = {
             connection: self._request, channel: self._answer, from_holder: self._dirtied,
         }  # fmt: skip
@@ -98,7 +102,7 @@ class Server:
         self._ends_at = 0.0
 
     def run(self) -> None:
-        """Returns when the block has ended. The end of this process then fails all writes that are left."""
+        """Returns when the block has ended. The end of the connection then fails all writes that are left."""
         while self._connection in self._readers and not 0 < self._ends_at < time.monotonic():
             timeout = REPEAT_S if self._round or self._ends_at else None
             ready, _, _ = select.select(list(self._readers), [], [], timeout)
@@ -163,6 +167,8 @@ class Server:
             os.close(self._to_holder)
         elif number == USER:
             self._users = [*filter(_lives, self._users), error]
+            with suppress(OSError):  # The spare is lost or stopped.
+                os.write(self._to_spare, answer)
         elif self._is_asking and number == self._number:
             self._finish(self._round, error)
 
@@ -174,6 +180,27 @@ class Server:
     def _reply(self, unique: int, error: int, payload: bytes) -> None:
         with suppress(OSError):  # Its caller has been killed, or the connection has ended.
             os.write(self._connection, _OUT_HEADER.pack(_OUT_HEADER.size + len(payload), -error, unique) + payload)
+
+
+def serve(connection: int, channel: int, to_holder: int, from_holder: int) -> None:
+    from_server, to_spare = os.pipe()
+    os.set_blocking(to_spare, False)
+    spare = _fork(SPARE_NAME, (to_spare, to_holder, from_holder), lambda: outlast(channel, from_server))
+    os.close(from_server)
+    Server(connection, channel, to_holder, from_holder, to_spare).run()
+    os.kill(spare, signal.SIGKILL)  # It may be stopped.
+
+
+def outlast(channel: int, from_server: int) -> None:
+    """Returns when the server is lost and the block has ended (FUSE-58). Without a connection, a write would fail at
+    once and leave the page clean, so that the next sync would succeed without a commit."""
+    users: list[int] = []
+    while named := os.read(from_server, ANSWER.size):
+        users = [*filter(_lives, users), ANSWER.unpack(named)[1]]
+    ended = select.poll()
+    ended.register(channel, select.POLLHUP)
+    while not ended.poll(REPEAT_S * 1000) and any(map(_lives, users)):
+        pass
 
 
 def _lives(pid: int) -> bool:
@@ -240,13 +267,13 @@ def _fork(name: str, unused: tuple[int, ...], body: Callable[[], None]) -> int:
 
 
 def main() -> None:
-    """Both processes ignore the signals of a shutdown, because the mount still commits then. They end with it."""
+    """The processes ignore the signals of a shutdown, because the mount still commits then. They end with it."""
     mountpoint, (connection, file, channel) = sys.argv[1], map(int, sys.argv[2:])
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)
     (from_server, to_holder), (from_holder, to_server) = os.pipe(), os.pipe()
     of_server, of_holder = (connection, channel, to_holder, from_holder), (file, from_server, to_server)
-    server = _fork(SERVER_NAME, (1, *of_holder), Server(*of_server).run)
+    server = _fork(SERVER_NAME, (1, *of_holder), lambda: serve(*of_server))
     for fd in of_server:  # FUSE-54
         os.close(fd)
     _fork(HOLDER_NAME, (), lambda: hold(file, mountpoint, server, from_server, to_server))
