@@ -48,6 +48,12 @@ def test_an_ordinary_user_undoes_the_rest_and_names_what_stays(tmp_path):
     assert "keeps the `ulimit -t` and `nice` and `chrt --idle` of its starter" in sentence
 
 
+def test_the_limits_and_priorities_of_a_unit_stay(tmp_path):
+    kept, sentence, _ = shed(tmp_path, "os.environ['SYSTEMD_EXEC_PID'] = str(os.getpid())")
+    assert kept >= {"RLIMIT_AS", "nice", "ionice", "oom"}
+    assert not sentence
+
+
 @pytest.mark.slow
 @pytest.mark.plant
 def test_plant_the_state_of_the_starter_stays(tmp_path):

@@ -4,7 +4,8 @@ HOST-10  A mount or a corrald keeps neither the directory, the descriptors, the 
          nor the lowered priorities of its starter. It logs those that the kernel does not let it undo.
 
 These stay, because an operator sets them on purpose: the standard streams, the CPU affinity, a raised priority, a
-negative oom_score_adj, the limit for core files, and the SIGHUP that nohup ignores.
+negative oom_score_adj, the limit for core files, and the SIGHUP that nohup ignores. So do all limits and priorities of
+a process that systemd has started itself, because they are those of its unit.
 """
 
 import ctypes
@@ -52,6 +53,8 @@ def shed_inherited_state() -> None:
         if number not in _STAY_IGNORED and signal.getsignal(number) is signal.SIG_IGN:
             signal.signal(number, signal.default_int_handler if number == signal.SIGINT else signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
+    if _is_from_unit():
+        return
     for limit in (*_FATAL_LIMITS, resource.RLIMIT_NPROC):
         _raise_limit(limit, resource.RLIM_INFINITY)
     _raise_limit(resource.RLIMIT_NOFILE, DESCRIPTORS)
@@ -68,12 +71,16 @@ def remaining_state() -> str:
     found = [f"`ulimit {option}`" for option in limited]
     found += ["`nice`"] * (os.getpriority(os.PRIO_PROCESS, 0) > 0)
     found += ["`chrt --idle`"] * (os.sched_getscheduler(0) == os.SCHED_IDLE)
-    if not found:
+    if not found or _is_from_unit():
         return ""
     return (
         f"this process keeps the {' and '.join(found)} of its starter, which can slow it down or end it, because it "
         "lacks the privilege to undo that; start it from another shell, or as root"
     )
+
+
+def _is_from_unit() -> bool:
+    return os.environ.get("SYSTEMD_EXEC_PID") == str(os.getpid())
 
 
 def _leave_directory() -> None:
