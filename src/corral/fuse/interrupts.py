@@ -105,6 +105,8 @@ class UnreportedSignals:
 
 
 def _is_being_killed(thread: int) -> bool:
-    """True if SIGKILL is pending for this thread. False if that is unknown (another pid namespace)."""
+    """Returns whether a signal ends this thread, and False if that is unknown (another pid namespace). A thread that
+    exits gives up its memory first. It then shows only the signal that was sent, and ignores a further SIGKILL."""
     status = procfs.status_of(thread)
-    return any(int(mask, 16) >> 8 & 1 for key in ("SigPnd", "ShdPnd") for mask in status.get(key, ()))
+    own, shared = (int(status.get(key, ["0"])[0], 16) for key in ("SigPnd", "ShdPnd"))
+    return bool((own | shared) >> 8 & 1 or (shared and "VmSize" not in status and status["State"][0] != "Z"))

@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import signal
 import subprocess
 import sys
 import tempfile
@@ -91,6 +92,25 @@ def test_no_call_that_changes_nothing_keeps_its_program(mountpoint, monkeypatch)
             may_reply[0] = True
             await asyncio.to_thread(kill, programs)
         await asyncio.to_thread(until, lambda: not mounted.session.operations.opened, "all handles to return", 10)
+
+    serve(mountpoint, story, may_reply=lambda: may_reply[0])
+
+
+def test_any_fatal_signal_ends_a_program_that_has_a_lock(mountpoint):
+    """The kernel ignores a later `kill -9`, because the process has begun to exit."""
+    may_reply = [True]
+
+    async def story(_mounted, _filesystem):
+        locking = PROGRAM.replace("print(", "os.lockf(file, os.F_LOCK, 0); print(")
+        for number in (signal.SIGKILL, signal.SIGTERM):
+            with await asyncio.to_thread(start, mountpoint, "", locking) as holder:
+                may_reply[0] = False
+                try:
+                    holder.send_signal(number)
+                    assert await asyncio.to_thread(holder.wait, 10) == -number, "FUSE-43"
+                finally:
+                    may_reply[0] = True
+                    await asyncio.to_thread(holder.wait)
 
     serve(mountpoint, story, may_reply=lambda: may_reply[0])
 
