@@ -74,7 +74,8 @@ ABORT_GRACE_S: Final = 0.2  # the time for cancelled requests after a withdrawal
 CACHE_DROP_S: Final = 1.0  # the time for dropping the kernel's caches; then the connection is aborted
 
 _UNANSWERED: Final = frozenset({p.FORGET, p.BATCH_FORGET, p.INTERRUPT})
-_NEVER_OWN: Final = _UNANSWERED | {p.WRITE}  # Linux 7.3 names the thread that writes the pages of a program back.
+# The kernel makes these requests and write-backs for other programs, but Linux 7.3 names the thread that sends them.
+_ANONYMOUS: Final = _UNANSWERED | {p.RELEASE, p.RELEASEDIR}
 _TRANSFERS: Final = frozenset({p.READ, p.WRITE})
 # These requests are never refused for lack of room: the kernel does not repeat them, and the resources they release
 # would leak.
@@ -315,8 +316,9 @@ class Session:
         if body is None:
             self._undecodable(opcode, unique, node)
             return
-        if self._barrier_threads and head[6] in self._barrier_threads and opcode not in _NEVER_OWN:
-            self._serve_own(unique, opcode, node, head[6])
+        pid = 0 if opcode in _ANONYMOUS or (opcode == p.WRITE and body[3] & p.WRITE_CACHE) else head[6]
+        if pid in self._barrier_threads:
+            self._serve_own(unique, opcode, node, pid)
             return
         if opcode == p.RELEASE and body[0] == OWN_HANDLE:
             self.send(unique, opcode, node, 0, b"")
@@ -325,13 +327,11 @@ class Session:
         if handler is None or not self._minor:
             self._control(opcode, unique, node, body)
             return
-        if self.barred is not None and self.barred.refuses(opcode, head[6], body):
+        if self.barred is not None and self.barred.refuses(opcode, pid, body):
             self._answer(unique, opcode, node, errno.EIO, b"")
             return
         counts.use(node)
-        node, pid = body[2] if opcode in p.COPIES else node, head[6]  # A copy has locked its target in the kernel.
-        if opcode == p.WRITE and body[3] & p.WRITE_CACHE:
-            pid = 0  # Linux 7.3 names the thread that writes pages back, which need not have locked the file
+        node = body[2] if opcode in p.COPIES else node  # A copy has locked its target in the kernel.
         size = body[2] if opcode in _TRANSFERS else 0
         if opcode == p.WRITE and (device.crowded or (body[5] & O_DIRECT and size <= SMALL)):
             # There is no mapping left in case this request has to wait, or a copy costs less than a new mapping.

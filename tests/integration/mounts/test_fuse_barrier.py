@@ -197,6 +197,17 @@ def test_of_many_files_that_leave_together_only_few_are_opened_and_each_lease_is
     serve(mountpoint, story)
 
 
+def test_a_hand_over_goes_on_while_all_threads_for_opens_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def story() -> None:
+        own = opens.OwnOpens(barrier.FileBarrier(), lambda _job: asyncio.get_running_loop().create_future())
+        target = barrier.Target(("/", 0), 2, 1)
+        breaks = [own.break_leases(target, for_writer=True) for _ in range(opens.BREAKS_MAX + 1)]
+        assert not any(await asyncio.wait_for(asyncio.gather(*breaks), 10))
+
+    monkeypatch.setattr(opens, "LEASES_S", 0.01)
+    asyncio.run(story())
+
+
 def test_a_virus_scanner_holds_only_one_open_of_the_mount(mountpoint: Path) -> None:
     async def story(mounted: Mount, filesystem: MemoryFilesystem) -> None:
         notifier, path, libc = mounted.session.notifier, mountpoint / "file", ctypes.CDLL(None)

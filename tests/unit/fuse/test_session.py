@@ -15,6 +15,7 @@ import pytest
 from corral.base.time import SECOND
 from corral.fuse import intake, protocol, replies, window
 from corral.fuse import protocol as p
+from corral.fuse.coherence.barrier import Visit
 from corral.fuse.coherence.notify import KernelNotifier, _Writers
 from corral.fuse.device import FuseDevice
 from corral.fuse.heldreplies import POLL_S, HeldReplies
@@ -554,6 +555,19 @@ async def test_a_completed_operation_is_not_reported_as_interrupted(
 
 def flush_body(handle: int, owner: int) -> bytes:
     return struct.pack("=QIIQ", handle, 0, 0, owner)
+
+
+@stepped
+async def test_a_release_and_a_write_back_do_not_belong_to_the_thread_that_they_name() -> None:
+    async with Kernel(MemoryFilesystem()) as kernel:
+        node, handle = await create(kernel, b"file")
+        page = struct.pack("=QQIIQII", handle, 0, 1, p.WRITE_CACHE, 0, 0, 0) + b"m"
+        kernel.session.notifier.barrier.threads[7] = Visit({}, may_open=True)
+        kernel.session.barred = mock.Mock(refuses=lambda _opcode, thread, _body: thread == 7)
+        for opcode, body in ((p.WRITE, page), (p.RELEASE, flush_body(handle, 0))):
+            asked = kernel.send(opcode, body, node=node, pid=7)
+            assert (await kernel.answer())[:2] == (asked, 0)
+        assert not kernel.session.operations.opened
 
 
 @while_frozen

@@ -75,8 +75,9 @@ class OwnOpens:
     async def _list_leased(self) -> set[int] | None:
         self._listing = None
         found: list[set[int] | None] = [None]
-        with suppress(OSError):
-            await self._submit(lambda: found.append(_leased_inodes()))
+        with suppress(OSError):  # That includes TimeoutError, because all threads may wait for this hand-over.
+            async with asyncio.timeout(LEASES_S):
+                await self._submit(lambda: found.append(_leased_inodes()))
         return found[-1]
 
     async def write_pages(self, target: Target) -> bool:
