@@ -55,7 +55,17 @@ from os import strerror
 from random import Random
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from corral.api.gfs import ROOT, Attributes, Entry, Filesystem
+from corral.api.gfs import (
+    QUEUED_APPEND,
+    QUEUED_UNSEEN,
+    ROOT,
+    Attributes,
+    Caller,
+    Changes,
+    Entry,
+    Filesystem,
+    Privileges,
+)
 from corral.api.mappings import Unpromised
 from corral.base.coroutines import resume
 from corral.base.time import MICROSECOND, MILLISECOND, SECOND, Instant
@@ -775,6 +785,53 @@ class SimKernel:
             self._version += 1
             inode.attr_version = self._version
             inode.size = end
+
+
+class QueuingKernel(SimKernel):
+    """A kernel with libaio, whose callers the mount can examine. The thread of an append waits for its end."""
+
+    APPENDER: Final = Caller(0, 0, 1, 0)
+
+    async def write_flags(self, thread: int, ino: int, offset: int = 0) -> int:
+        await self._notify()
+        return QUEUED_APPEND | QUEUED_UNSEEN
+
+    async def privileges(self, caller: Caller, owner: int, group: int) -> Privileges:
+        return Privileges()
+
+    async def submit_append(self, inode: KernelInode, handle: int, data: bytes) -> int:
+        """A direct write with RWF_APPEND, which its requests do not show. The kernel sends them without waiting for
+        the replies. If one fails, it cuts the file to the size that it knows then (fuse_direct_IO). Returns the
+        number of bytes before the first refusal."""
+        how = {"append": False, "from_cache": False, "kill_suidgid": False, "thread": self.APPENDER.pid}
+
+        async def write(offset: int, piece: bytes, arrived: asyncio.Event) -> None:
+            async def serve(filesystem: Any) -> None:
+                arrived.set()
+                await filesystem.write(inode.ino, handle, offset, piece, **how)
+
+            await self.request("write", serve, locked=(inode,))
+
+        async def cut(filesystem: Filesystem, size: int) -> None:
+            await filesystem.setattr(inode.ino, Changes(size=size), handle, self.APPENDER)
+            inode.resized = True
+
+        async with inode.writing.held(exclusive=True):
+            start, writes = inode.size, []
+            for at in range(0, len(data), self.request_max):
+                arrived = asyncio.Event()
+                writes.append(asyncio.ensure_future(write(start + at, data[at : at + self.request_max], arrived)))
+                await arrived.wait()  # The kernel's queue keeps their order.
+            results = await asyncio.gather(*writes, return_exceptions=True)
+            errors = [each for each in results if each is not None]
+            size = inode.size if errors else max(inode.size, start + len(data))
+            if errors:
+                await self.request("setattr", lambda fs: cut(fs, size), locked=(inode,))
+            self.outdate(inode)
+            inode.size = size
+            if errors and not isinstance(errors[0], BlockingIOError):
+                raise errors[0]
+            return results.index(errors[0]) * self.request_max if errors else len(data)
 
 
 class KernelRequest:

@@ -40,7 +40,7 @@ def write_flags(thread: int, inode: int, offset: int) -> int | Callable[[], int]
     reads it, because that can wait for this mount (submissions.py)."""
     in_rings = partial(submissions.evidence, submissions.of_rings(thread), thread, inode, offset)
     if procfs.name_of(thread).startswith(RING_WORKERS):
-        return in_rings
+        return partial(in_rings, is_worker=True)
     try:
         call = _system_call(thread)
     except OSError:

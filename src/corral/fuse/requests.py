@@ -89,6 +89,10 @@ class OpenRequests:
         waiting = self.waiting.values()
         return ((each.opcode, each.node, each.pid) for each in waiting if each.since > since_ns)
 
+    def frozen(self, node: int) -> Iterator[Asking]:
+        waiting = self.waiting.values()
+        return ((each.opcode, node, each.pid) for each in waiting if each.node == node and self.is_frozen(each.unique))
+
     def holds_setattr(self, node: int) -> bool:
         return self.held is not None and self.held.has(p.SETATTR, node)
 

@@ -3,7 +3,8 @@
 A write at the kernel's end of a file is never asynchronous for FUSE. With libaio its thread waits in io_submit(2),
 whose arguments lead to the control blocks. With io_uring a worker waits, or the thread in io_uring_enter(2), and the
 entry stays in the ring until the program reuses its place. Neither shows which entry belongs to a request, so the
-result is evidence, and no proof.
+result is evidence, and no proof. But only the entry of a worker can be gone. Any other thread that shows no append has
+made none, and the request belongs to an earlier call of it.
 
 These reads can wait for a page fault of that process on this mount. So the caller must not wait for them for long.
 """
@@ -50,7 +51,7 @@ def has_aio_context(thread: int) -> bool:
     return b" /[aio]" in Path(f"/proc/{thread}/maps").read_bytes()
 
 
-def evidence(writes: Iterator[Submitted], thread: int, inode: int, offset: int) -> int:
+def evidence(writes: Iterator[Submitted], thread: int, inode: int, offset: int, *, is_worker: bool = False) -> int:
     """Returns what the writes of a thread show about a request at this offset, as `Callers.write_flags` does."""
     found, matches = QUEUED_UNSEEN, cache(partial(is_file, thread, inode=inode))
     try:
@@ -59,9 +60,11 @@ def evidence(writes: Iterator[Submitted], thread: int, inode: int, offset: int) 
             is_here = each.offset == AT_POSITION or 0 <= offset - each.offset < each.length
             if (appends or is_here) and (each.file == ANY_FILE or matches(each.file)):
                 found = found | QUEUED_APPEND if appends else found & ~QUEUED_UNSEEN | each.flags
+    except PermissionError:
+        return found  # The kernel hides this memory.
     except (OSError, OverflowError, struct.error):
-        pass  # The kernel hides this memory, or the program has changed it.
-    return found
+        pass  # The program has changed its memory.
+    return found if is_worker or found & QUEUED_APPEND else found & ~QUEUED_UNSEEN
 
 
 def of_io_submit(thread: int, count: int, address: int) -> Iterator[Submitted]:

@@ -18,7 +18,7 @@ from corral.gfs.cache.inode import Inode
 from corral.gfs.disk.format import BlockDamaged
 from corral.gfs.filelocks.recordlocks import RecordLocks
 from corral.gfs.journal.sector import sector_change
-from corral.gfs.locking.changes import OPEN
+from corral.gfs.locking.changes import CLOSED
 from corral.gfs.locking.glock import EX, FAMILY, FLOCK, INODE, IOPEN, NONDISK, PLOCK, RGRP, SH, UN, Glock
 from corral.gfs.ops.executables import Executables
 from corral.gfs.volume import Volume
@@ -93,10 +93,11 @@ class Demotion:
             self._reclaim(glock.number, 0)
 
     async def _finish_call(self, inode: Inode) -> None:
-        """Lets the call end that may have more requests for this file, unless a freeze or a restart holds them back."""
+        """Lets the call end that may have more requests for this file, also before a freeze or a restart."""
         kernel, changes = self.volume.kernel, self.volume.changes
-        if kernel.notifier is not None and changes.level == OPEN and not self.volume.locks.table.local:
-            await kernel.waits.call(kernel.notifier, kernel.ino_of(inode.number), inode, lambda: changes.level != OPEN)
+        if kernel.notifier is not None and changes.level < CLOSED and not self.volume.locks.table.local:
+            ino = kernel.ino_of(inode.number)
+            await kernel.waits.call(kernel.notifier, ino, inode, lambda: changes.level == CLOSED)
         inode.view.call_ended()
 
     def _break_leases(self, inode: Inode, target: int) -> Any:

@@ -11,8 +11,9 @@ from itertools import product
 import pytest
 
 from corral.api.gfs import RWF_APPEND
+from corral.base.time import MILLISECOND
 from tests.support.real.directio import MIB, PAGE, opened
-from tests.support.real.queuedio import by_io_uring, by_libaio
+from tests.support.real.queuedio import by_io_uring, by_libaio, sleep_in_ring
 
 pytestmark = [pytest.mark.fuse, pytest.mark.root, pytest.mark.slow]
 
@@ -40,6 +41,16 @@ def test_an_asynchronous_append_replaces_nothing_and_a_write_at_its_offset_succe
                 os.fstat(file)
             assert submit(file, b"p" * length, 3 * length, 0) == length
         assert there.read_bytes()[::length] == b"221p", "GFS-202"
+
+
+def test_a_write_at_the_old_end_succeeds_while_its_thread_does_other_work(mounted):
+    """QEMU writes by libaio, and waits in io_uring. The kernel has the new size from the lookup."""
+    here, there = on_both(mounted, "grown")
+    with here.open("rb"):  # Otherwise a new kernel would forget the file.
+        there.write_bytes(b"2" * 2 * PAGE)
+        with opened(here, os.O_DIRECT) as file:
+            assert by_libaio(file, b"p" * PAGE, 0, 0, lambda: sleep_in_ring(200 * MILLISECOND)) == PAGE, "GFS-202"
+    assert there.read_bytes()[::PAGE] == b"p2"
 
 
 @pytest.mark.parametrize("submit", [by_libaio, by_io_uring])

@@ -9,7 +9,7 @@ from corral.gfs.cache.kernel.sweep import Sweep
 from corral.gfs.cache.kernel.view import KernelView
 from corral.gfs.cache.kernel.waits import KernelWaits
 from tests.simulator import harness
-from tests.simulator.kernel import SimKernel
+from tests.simulator.kernel import QueuingKernel, SimKernel
 from tests.support.forms import LONG, sized
 from tests.support.mounts import crowds, fullmappings, mappings, mounts, names, unseen, views
 from tests.support.plants.beside import caught_by
@@ -59,6 +59,18 @@ def test_no_other_node_divides_an_append_of_several_requests(monkeypatch: pytest
 @caught_by("GFS-201", test_no_other_node_divides_an_append_of_several_requests)
 def test_plant_each_request_is_taken_for_a_whole_call(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(KernelView, "request_served", lambda *_, **__: None)
+
+
+@pytest.mark.slow
+@pytest.mark.interpreted
+def test_an_asynchronous_append_replaces_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(mounts, "SimKernel", partial(QueuingKernel, request_max=unseen.PIECE))
+    assert harness.run(2, unseen.calm_queued).result["operations"] > 30
+
+
+@caught_by("GFS-202", test_an_asynchronous_append_replaces_nothing)
+def test_plant_no_write_shows_a_sign(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(KernelView, "signs_of_append", lambda *_: 0)
 
 
 @pytest.mark.slow

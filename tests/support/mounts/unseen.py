@@ -1,4 +1,4 @@
-"""Programs that rely on what no request shows: where a call ends (GFS-201), and who has a lease (GFS-203)."""
+"""Programs that rely on what no request shows: the end of a call, its flags, and a lease (GFS-201 to GFS-203)."""
 
 import os
 
@@ -36,6 +36,27 @@ class SecondAppender(LongAppender):
     suffix = "b"
 
 
+class QueuedAppender(Application):
+    """Appends by libaio with RWF_APPEND, and counts its bytes in the file. It needs a QueuingKernel."""
+
+    appended = 0
+
+    def work(self):
+        return [self.append_once]
+
+    async def append_once(self) -> None:
+        if not self.kept:
+            self.kept[0] = await self.calls.open("/queued", os.O_RDWR | os.O_CREAT | os.O_DIRECT)
+        file, record = self.kept[0], bytes([self.number]) * self.world.rng.choice((10, PIECE, RECORD))
+        for _ in range(2):
+            if accepted := await self.kernel.in_kernel(self.kernel.submit_append(file.inode, file.handle, record)):
+                self.appended += accepted
+                self.done()
+        found = await self.calls.pread(file, 1 << 20, 0)
+        if found.count(self.number) != self.appended or 0 in found:
+            raise Violation(f"GFS-202 {self.name} finds {found.count(self.number)} of its {self.appended} bytes")
+
+
 class LeaseHolder(Application):
     """Keeps what it has read for as long as it has its lease, as the client of a file server does."""
 
@@ -68,12 +89,20 @@ class RecordCluster(MountCluster):
     applications = (LongAppender, SecondAppender)
 
 
+class QueuedCluster(MountCluster):
+    applications = (QueuedAppender,)
+
+
 class LeaseCluster(MountCluster):
     applications = (LeaseHolder,)
 
 
 async def calm_records(sim: Simulation) -> dict[str, int]:
     return await shared(sim, faults=False, quiet_seconds=0, kind=RecordCluster)
+
+
+async def calm_queued(sim: Simulation) -> dict[str, int]:
+    return await shared(sim, faults=False, quiet_seconds=0, kind=QueuedCluster)
 
 
 async def calm_leases(sim: Simulation) -> dict[str, int]:

@@ -22,7 +22,7 @@ class Rig:
     def __init__(self) -> None:
         self.barriers: list[asyncio.Future[bool]] = []
         self.asking: list[tuple[Asking, bool]] = []  # and whether it has come since the reply was made
-        self.unanswered = SimpleNamespace(asking=self.requests, holds_setattr=lambda _node: False)
+        self.unanswered = SimpleNamespace(asking=self.requests, holds_setattr=lambda _node: False, frozen=lambda _: ())
         self.replies = SetattrReplies(self.barrier, self.unanswered)
 
     def barrier(self, node: int, thread: int) -> asyncio.Future[bool]:
@@ -41,6 +41,19 @@ class Rig:
 
 def story(body: Callable[[Rig], Coroutine[Any, Any, None]]) -> None:
     asyncio.run(body(Rig()))
+
+
+def test_the_wait_for_a_call_ends_when_a_freeze_holds_back_the_holder_of_the_lock() -> None:
+    async def body(rig: Rig) -> None:
+        ended = rig.replies.call_ended(FILE)
+        rig.replies.arrived(p.SETATTR, FILE, THREAD)
+        assert not ended.done()
+        rig.unanswered.frozen = lambda node: [(p.SETATTR, node, THREAD)]
+        await asyncio.wait_for(ended, 10)
+        assert rig.replies.call_ended(FILE).done()
+        assert len(rig.barriers) == 1
+
+    story(body)
 
 
 def test_only_files_with_a_reply_are_waited_for_and_once() -> None:

@@ -33,11 +33,12 @@ HELD, INVALIDATING, AWAY = range(3)
 READER, WRITER = 1, 2  # handles
 WAIT = "wait"  # the result of a step that cannot run now
 
-# A compiled class has no `__slots__`. No step depends on `grown_from`.
+# A compiled class has no `__slots__`. No step depends on `grown_from` or `size_named`.
+IGNORED = ("grown_from", "size_named", "hides_size", "was_used")
 VIEW_FIELDS = tuple(
     name
     for name, member in vars(KernelView).items()
-    if isdatadescriptor(member) and name not in ("grown_from", "hides_size", "was_used") and not name.startswith("__")
+    if isdatadescriptor(member) and name not in IGNORED and not name.startswith("__")
 )
 _view_state = attrgetter(*VIEW_FIELDS)
 

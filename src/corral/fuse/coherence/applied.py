@@ -19,7 +19,8 @@ thread are stored. GETATTR is no proof, because only lseek() holds the lock for 
 while it waits here.
 
 The same two events show the end of a call that consists of several requests (`call_ended`, GFS-201). The filesystem
-serves the writes, syncs and SETATTRs of the file meanwhile, so these requests end no such wait.
+serves the writes, syncs and SETATTRs of the file meanwhile, so these requests end no such wait, unless a freeze or a
+restart holds them back.
 
 A SETATTR costs one entry of a dictionary. Everything else happens only when another node wants the file.
 """
@@ -34,6 +35,7 @@ from corral.fuse import protocol as p
 
 LATE_S: Final = 10.0  # the wait for the kernel; then another node gets the file, and a warning is logged
 PASS_S: Final = 0.2  # `lock_passed` waits at most this long.
+LOOK_S: Final = 0.005  # between two looks for a holder of the lock that waits for a thaw
 THREADS_MAX: Final = 4096  # threads whose last LOOKUPs are stored
 
 _NAMING: Final = frozenset({p.UNLINK, p.LINK})  # these lock the file that their thread has named last
@@ -56,6 +58,9 @@ _NONE: Final[Named] = (0, _NOWHERE)
 class Unanswered(Protocol):
     def asking(self, since_ns: int) -> Iterable[Asking]:
         """Returns the requests that have come since that time, and wait for the filesystem."""
+
+    def frozen(self, node: int) -> Iterable[Asking]:
+        """Returns the requests for this file that a freeze or a restart holds back."""
 
     def holds_setattr(self, node: int) -> bool:
         """Returns whether a reply to SETATTR for this file may not be sent yet."""
@@ -139,11 +144,22 @@ class SetattrReplies:
     def call_ended(self, node: int) -> "asyncio.Future[None]":
         """Implements `Notifier.lock_passed`."""
         asking = (each for each in self._requests.asking(0) if each[0] not in _SERVED_IN_CALL)
-        if not any(node in self._locked_by(*request) for request in asking):
-            return _pass(self._calls, node, self._barrier(node, 0))
+        if not any(node in self._locked_by(*request) for request in asking) and not self._is_frozen(node):
+            wait = _pass(self._calls, node, self._barrier(node, 0))
+            self._end_when_frozen(node, wait)
+            return wait
         ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         ended.set_result(None)
         return ended
+
+    def _is_frozen(self, node: int) -> bool:
+        return any(self._locked_by(*request) for request in self._requests.frozen(node))
+
+    def _end_when_frozen(self, node: int, wait: "asyncio.Future[None]") -> None:
+        if self._is_frozen(node):
+            _end(self._calls, node, wait)
+        elif not wait.done():
+            wait.get_loop().call_later(LOOK_S, self._end_when_frozen, node, wait)
 
     def _locked_by(self, opcode: int, node: int, thread: int) -> tuple[int, ...]:
         """The files that the thread of this request has locked in the kernel."""

@@ -67,7 +67,7 @@ class Write:
         self.from_cache: Final = from_cache
         self.direct: Final = direct
         self.version: Final = inode.content_version  # when the request came
-        self.size_known: Final = inode.view.size_next  # The kernel knew at least this size then.
+        self.size_known: Final = inode.view.likely_size()
         self.size = 0  # of the file before the write
         self.failure: OSError | None = None
         self.raises = False  # The kernel must know the size before the reply.
@@ -191,7 +191,7 @@ class Content:
             # reports the error.
             raise OSError(EIO, "a mapped page was written back after another node had got the file (GFS-12)")
         if changes.is_busy:
-            await self._enter(inode, paged=not direct, from_cache=write.from_cache)
+            await self._enter(write)
         else:
             changes.under_way += 1
         try:
@@ -383,15 +383,19 @@ class Content:
             if inode.outdated.is_empty:
                 inode.outdated = None
 
-    async def _enter(self, inode: Inode, *, paged: bool, from_cache: bool) -> None:
+    async def _enter(self, write: Write) -> None:
         """Waits until a freeze lets this write begin. An older kernel's invalidation does not wait for the write of a
-        mapped page. That write therefore keeps the glock while it waits, or it would come too late (GFS-12)."""
+        mapped page. That write therefore keeps the glock while it waits, or it would come too late (GFS-12). An append
+        that may continue a call goes on, until the freeze gives the file up (GFS-201)."""
         volume, notifier = self.volume, self._kernel.notifier
+        inode, paged, from_cache = write.inode, not write.direct, write.from_cache
         keeps = from_cache and notifier is not None and not notifier.waits_for_writes and inode.glock.state == EX
         if keeps and not self._try_hold_io(inode.glock, EX):
             await volume.hold(inode, EX, IO)
         try:
-            await self._changes.enter(inode.number, paged=paged, urgent=from_cache or (paged and is_awaited(inode)))
+            continues = write.append and not volume.locks.table.local and self._kernel.waits.serves_call(inode)
+            urgent = from_cache or continues or (paged and is_awaited(inode))
+            await self._changes.enter(inode.number, paged=paged, urgent=urgent)
         finally:
             if keeps:
                 self._drop(inode.glock, EX)

@@ -20,12 +20,12 @@ from corral.api.gfs import (
 from corral.base.time import SECOND
 from corral.gfs.cache.kernel.outdated import OutdatedBytes
 from corral.gfs.cache.kernel.view import KernelView
-from corral.gfs.cache.kernel.waits import CALL_PATIENCE
+from corral.gfs.cache.kernel.waits import CALL_PATIENCE, KernelWaits
 from corral.gfs.disk.format import BLOCK
 from corral.gfs.ops.kernel.lostpages import REMEMBERED, LostPages
 from tests.support.engines.gfs.nodes import ME
 from tests.support.plants.beside import caught_by
-from tests.unit.gfs.pair import O_APPEND, O_RDWR, Kernel, Pair
+from tests.unit.gfs.pair import O_APPEND, O_RDWR, Kernel, Pair, until
 
 THREAD = 70
 
@@ -191,6 +191,54 @@ def test_an_asynchronous_write_fails_with_two_signs_of_an_append():
 @caught_by("GFS-202", test_an_asynchronous_write_fails_with_two_signs_of_an_append)
 def test_plant_the_old_end_is_no_sign(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(KernelView, "signs_of_append", lambda _self, _thread, _offset, flags, _size: flags.bit_count())
+
+
+def test_a_lookup_takes_the_first_sign_away():
+    pair, ino, handle = extended_by_two(O_DIRECT)
+    pair.run(pair.one.lookup(ROOT, b"file", ME))
+    pair.kernel.flags = QUEUED_UNSEEN
+    pair.run(write(pair.one, handle, BLOCK, b"1" * BLOCK))
+    assert pair.read(pair.two, ino)[::BLOCK] == b"o1"
+
+
+def test_a_further_request_in_the_direct_path_does_not_end_the_wait_for_a_failed_write():
+    pair, ino, handle = extended_by_two(O_DIRECT)
+    pair.kernel.flags, pair.kernel.call = QUEUED_APPEND, pair.world.future()
+    with pytest.raises(BlockingIOError):
+        pair.run(write(pair.one, handle, BLOCK, b"1" * BLOCK))
+    tasks = []
+    for work in (pair.two.open(ino, O_RDWR, ME), write(pair.one, handle, 2 * BLOCK, b"1" * BLOCK)):
+        tasks.append(pair.world.spawn(work, "request"))
+        pair.run(pair.world.sleep_until(pair.world.now() + SECOND))
+    assert [each.done() for each in tasks] == [False, True], "GFS-201"
+    pair.run(pair.one.setattr(ino, Changes(size=2 * BLOCK), handle, ME))
+    pair.kernel.call.set_result(None)
+    pair.run(until(tasks[0]))
+    assert pair.read(pair.two, ino)[::BLOCK] == b"o2"
+
+
+def test_a_freeze_lets_the_append_end_that_has_begun_and_holds_the_next_one_back():
+    pair = Pair()
+    handle = pair.run(pair.one.open(pair.file(b""), O_RDWR | O_APPEND, ME)).handle
+
+    def is_served():
+        appending = pair.world.spawn(write(pair.one, handle, 0, b"1" * BLOCK, append=True), "append")
+        pair.run(pair.world.sleep_until(pair.world.now() + SECOND))
+        return appending.done()
+
+    assert is_served()
+    pair.kernel.call = pair.world.future()
+    draining = pair.world.spawn(pair.one.freezing.drain(), "freeze")
+    assert [is_served(), is_served(), draining.done()] == [True, True, False], "GFS-201"
+    pair.kernel.call.set_result(None)
+    assert [is_served(), draining.done()] == [False, True]
+    pair.one.freezing.reopen()
+    assert is_served()
+
+
+@caught_by("GFS-201", test_a_freeze_lets_the_append_end_that_has_begun_and_holds_the_next_one_back)
+def test_plant_a_freeze_holds_each_request_back(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(KernelWaits, "serves_call", lambda *_: False)
 
 
 def test_the_further_requests_of_a_refused_append_fail_and_a_repeated_write_does_not():

@@ -51,7 +51,7 @@ class KernelCaches:
         self.notifier = notifier
         self.names: Final = KeptNames(world, self._runnable)
         self.sweeps: Final[dict[int, Sweep]] = {}  # under way, by the number of the inode
-        self.waits: Final = KernelWaits(world)
+        self.waits: Final = KernelWaits(world, locks)
         self._world: Final = world
         self._locks: Final = locks
         self._root: Final = root

@@ -75,6 +75,7 @@ class KernelView:
         "size_max",
         "size_max_next",
         "size_min",
+        "size_named",
         "size_next",
         "surplus",
         "sweeping",
@@ -92,6 +93,7 @@ class KernelView:
         # The size.
         self.size_min = self.size_enough = self.size_next = NO_SIZE
         self.size_max = self.size_max_next = 0
+        self.size_named = 0  # The last reply that named the file had this size, which the kernel has probably taken.
         self.size_due = 0  # a reply to WRITE or FALLOCATE may still raise the kernel's size to this
         self.truncating = False  # the reply to a truncation may not be applied
         self.grown_from = NO_SIZE  # Another node has extended the file, and a write may still take this for its size.
@@ -154,6 +156,10 @@ class KernelView:
         """Returns whether a process that gets a lock on the file may use the kernel's size."""
         return not self.earlier_replies and self.size_max <= size <= self.size_enough
 
+    def likely_size(self) -> int:
+        """Returns the size from which an append that begins now probably takes its offset."""
+        return max(self.size_next, self.size_named)
+
     def may_hide_flag(self, offset: int, size: int, *, append: bool) -> bool:
         """Returns whether a write belongs elsewhere if its call has RWF_APPEND or RWF_NOAPPEND. A request shows only
         the flags of the open file, and the offset of an append is the kernel's size (GFS-96)."""
@@ -163,8 +169,8 @@ class KernelView:
 
     def signs_of_append(self, thread: int, offset: int, flags: int, size_known: int) -> int:
         """Counts the three signs that an asynchronous write for which `may_hide_flag` holds is an append (GFS-202).
-        `flags` is the result of `Callers.write_flags`, and `size_known` was `size_next` when the request came. Each
-        sign alone can mislead. A program that has taken a lock or asked for the size does not have the first."""
+        `flags` is the result of `Callers.write_flags`, and `size_known` was `likely_size` when the request came. Each
+        sign alone can mislead. An open, a lock and a question for the size each remove the first."""
         if self.refused_rest == (thread, offset):
             return 3
         at_old_end = offset in (size_known, self.refused_at) or size_known <= offset == self.size_max
@@ -193,6 +199,7 @@ class KernelView:
         self.replied = False
         self.reader, self.first_write = 0, True
         self.hidden_from = self.exposed_from = NO_SIZE
+        self.refused_rest = None  # Otherwise a write could be moved to the end after a later truncation.
         self.epoch += 1
 
     # --- names -------------------------------------------------------------------------------------------------------
@@ -204,6 +211,7 @@ class KernelView:
             self.grown_from = NO_SIZE
             self.owner_changed = False
         self.owner_unknown = False
+        self.size_named = size
         self.lookups += 1
 
     def inherited(self, lookups: int, size_min: int, size_max: int) -> None:
@@ -435,6 +443,7 @@ class KernelView:
         self.size_min = min(self.size_min, size)
         self.size_enough = min(self.size_enough, size)
         self.size_next = min(self.size_next, size)
+        self.size_named = min(self.size_named, size)
 
     def _may_rise(self, size: int) -> None:
         self.size_max = max(self.size_max, size)

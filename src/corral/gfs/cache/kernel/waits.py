@@ -6,7 +6,7 @@ such a holder, and a bound.
 Invariants:
   GFS-200  Before Linux 6.16, a file is given up only when the kernel has no copy of a changed page left.
   GFS-201  No other node gets a file between two requests of one append, or between a failed direct write and the
-           truncation by which the kernel takes that write back. A freeze and a restart do not wait for that.
+           truncation by which the kernel takes that write back. A freeze and a restart hold that truncation back.
 """
 
 from collections.abc import Callable
@@ -17,17 +17,19 @@ from corral.base.time import MILLISECOND, SECOND, Nanoseconds
 from corral.base.world import World
 from corral.gfs.cache.inode import Inode
 from corral.gfs.locking.glock import EX, IO
+from corral.gfs.locking.glocks import Glocks
 
 FIRST_PAUSE: Final = 20 * MILLISECOND  # between the first two questions for copies; each further pause is twice as long
 QUESTIONS_MAX: Final = 12  # These take 82 s.
-LOOK: Final = 5 * MILLISECOND  # between two looks for a write that cannot be served
+LOOK: Final = 5 * MILLISECOND  # between two looks for a write that waits in the direct path
 CALL_PATIENCE: Final = 10 * SECOND  # for the next request of a call
 
 
 @final
 class KernelWaits:
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: World, locks: Glocks) -> None:
         self._world: Final = world
+        self._locks: Final = locks
         self._passed: Final[dict[int, Any]] = {}  # by inode: the future that completes at the end of its call
 
     async def copies(self, notifier: Notifier, ino: int) -> bool:
@@ -53,20 +55,37 @@ class KernelWaits:
         request of this one, so all writes are served until the kernel's lock of the file has passed."""
         passed = self._passed[inode.number] = notifier.lock_passed(ino)
         version, end = inode.content_version, self._world.now() + CALL_PATIENCE
-        watch = _Watch(self._world, passed)
+        watch, has_served = _Watch(self._world, passed), False
         try:
             while not await watch.completes(LOOK):
                 if inode.content_version != version:
                     version, end = inode.content_version, self._world.now() + CALL_PATIENCE
-                if self._world.now() >= end or is_frozen() or _direct_path_waits(inode):
-                    return
+                if self._world.now() >= end or is_frozen():
+                    break
+                has_served |= self._serve_direct_path(inode)
         finally:
             if not passed.done():
                 passed.set_result(None)
             del self._passed[inode.number]
+            inode.view.call_ended()
+        if has_served:  # Such a holder may make a grant, which the hand-over must find.
+            await self._locks.wait_drained(inode.glock)
+
+    def _serve_direct_path(self, inode: Inode) -> bool:
+        """Grants EX to the first holder that no hand-over serves, and returns whether there was one. It may be a write
+        of the call (ops/direct.py). Any other one does no harm, because the hand-over has done nothing yet."""
+        glock = inode.glock
+        holder = next((each for each in glock.queue if each.state == EX and not each.flags & IO), None)
+        if holder is None or inode.paged_writers:
+            return False
+        holder.flags |= IO
+        self._locks.table.run(self._world.now(), glock)
+        holder.flags &= ~IO
+        self._locks.pump()
+        return True
 
     def serves_call(self, inode: Inode) -> bool:
-        """Returns whether a hand-over must serve a direct write that arrives now."""
+        """Returns whether a hand-over or a freeze must serve a write that arrives now."""
         passed = self._passed.get(inode.number)
         return inode.view.in_call and (passed is None or not passed.done())
 
@@ -94,8 +113,3 @@ class _Watch:
     def _wake(self, _future: object = None) -> None:
         if self._woken is not None and not self._woken.done():
             self._woken.set_result(None)
-
-
-def _direct_path_waits(inode: Inode) -> bool:
-    """Returns whether a write under a grant may wait for the glock, which no hand-over serves (ops/direct.py)."""
-    return not inode.paged_writers and any(each.state == EX and not each.flags & IO for each in inode.glock.queue)
