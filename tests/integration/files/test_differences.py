@@ -96,6 +96,24 @@ def test_a_store_beyond_a_quota_gives_sigbus_and_the_earlier_ones_are_kept(mount
     )
 
 
+def test_a_full_disk_serves_the_read_of_a_hole_and_refuses_a_store(mounted):
+    array, filler = mounted.mount(1) / "sparse", mounted.mount(1) / "filler"
+    with opened(array, os.O_RDWR | os.O_CREAT) as file, opened(filler, os.O_WRONLY | os.O_CREAT) as rest:
+        os.ftruncate(file, 2 << 20)
+        for step in (64 << 20, 1 << 20, 16 * PAGE, PAGE):
+            with suppress(OSError):
+                while True:
+                    os.posix_fallocate(rest, os.fstat(rest).st_size, step)
+        try:
+            assert os.pread(file, 2 << 20, 0) == bytes(2 << 20), "GFS-197"
+            done = subprocess.run([sys.executable, "-c", FILLS, array], stdout=subprocess.PIPE, check=False)
+            os.fsync(file)
+        finally:
+            os.ftruncate(rest, 0)
+    assert done.returncode == -signal.SIGBUS
+    assert (mounted.mount(2) / "sparse").read_bytes().count(1) == len(done.stdout), "GFS-195"
+
+
 def test_pages_of_a_file_that_has_become_immutable_are_reported_to_the_program_and_in_health(mounted):
     with opened(mounted.mount(1) / "array", os.O_RDWR | os.O_CREAT) as file:
         os.ftruncate(file, 2 << 20)

@@ -3,7 +3,7 @@
   python -m tests.simulator tests.support.mounts.fullmappings:full_mappings SEED [--nasty] [--trace FILE]
 
 GFS-195  no write-back fails, and each store that has succeeded is in the file
-GFS-196  a page that is written back has a block of its own, or a promise
+GFS-196  a page that is written back has a block of its own, a promise or a loan
 GFS-197  no read fails
 """
 
@@ -12,10 +12,10 @@ from functools import partial
 from typing import Any
 from unittest import mock
 
-from corral.base.time import MILLISECOND
 from corral.gfs.ops.content import Content
 from corral.gfs.ops.kernel.lostpages import LostPages
 from corral.gfs.space.escrow import Escrow
+from corral.gfs.space.totals import FLOOR_MAX, Totals
 from tests.simulator.kernel import PAGE, SimKernel
 from tests.simulator.openfiles import OpenFile
 from tests.simulator.simulation import Simulation
@@ -63,18 +63,12 @@ class Mapper(Guest):
             if error.errno != errno.ENOSPC:
                 raise
             raise Violation(f"GFS-197 a read of {self.image} lacks space") from None
-        while self.cluster.is_lending(image.inode.ino):  # Without a reserve, a store into a lent page would be lost.
-            await self.world.sleep_until(self.world.now() + 10 * MILLISECOND)
 
 
 class MappersCluster(FullCluster):
     @property
     def applications(self) -> tuple[type[Guest], ...]:
         return (Mapper,)
-
-    def is_lending(self, number: int) -> bool:
-        inodes = [volume.inodes.by_number.get(number) for volume in self.alive()]
-        return any(inode and inode.promised and inode.promised.leaving for inode in inodes)
 
 
 async def full_mappings(sim: Simulation, **options: Any) -> dict[str, Any]:
@@ -88,7 +82,8 @@ async def full_mappings(sim: Simulation, **options: Any) -> dict[str, Any]:
         inode, page = write.inode, write.offset // PAGE
         if inode.extents is not None and write.offset < inode.size:
             await content.volume.load_extents(inode.extents, page, page + 1)
-            is_promised = inode.promised is not None and inode.promised.pages.overlaps(page, page + 1)
+            covered = () if inode.promised is None else (inode.promised.pages, inode.promised.lent)
+            is_promised = any(pages.overlaps(page, page + 1) for pages in covered)
             if not is_promised and (not inode.extents.find(page)[1] or inode.extents.is_shared(page)):
                 raise Violation(f"GFS-196 page {page} of inode {inode.number} has no promise")
         return int(await right(content, write))
@@ -98,7 +93,12 @@ async def full_mappings(sim: Simulation, **options: Any) -> dict[str, Any]:
         draws += 1
         return right(escrow, *arguments)
 
+    def with_floor(totals: Totals, *arguments: Any, right: Any = Totals.__init__) -> None:
+        right(totals, *arguments)
+        totals.floor = FLOOR_MAX  # The groups of a simulation are too small to have one.
+
     with (
+        mock.patch.object(Totals, "__init__", with_floor),
         mock.patch.object(mounts, "SimKernel", partial(SimKernel, waits_for_writes=sim.seed % 3 != 0)),
         mock.patch.object(LostPages, "add", lost),
         mock.patch.object(Content, "_apply_pages", written_back),

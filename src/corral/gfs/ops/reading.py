@@ -21,7 +21,7 @@ from corral.gfs.disk.extentnode import Extent
 from corral.gfs.disk.format import BLOCK, BlockDamaged
 from corral.gfs.locking.glock import EX, IDLE, INVALIDATING, SH
 from corral.gfs.ops.handles import Handles
-from corral.gfs.ops.kernel.promises import Promises
+from corral.gfs.ops.kernel.promises import BORROWING, FIRST, INSISTING, Promises
 from corral.gfs.ops.kernel.sizedreads import SizedReads
 from corral.gfs.space.shortage import with_room
 from corral.gfs.volume import Volume
@@ -30,11 +30,6 @@ READ_AHEAD: Final = 256  # blocks: 1 MiB
 AHEAD_MAX: Final = 8 * READ_AHEAD  # The mount reads at most so many blocks ahead of a sequential reader.
 AHEAD_SHARE: Final = 4  # Below that limit, it reads one block ahead for every so many that the reader has read.
 STREAM_MIN: Final = 64 << 10  # A read of so many bytes before the end of a file is probably followed by another.
-
-# A read that lacks space for a promise raises Unpromised. Its next attempt insists on space, or gets lent pages.
-FIRST: Final = 0
-INSISTING: Final = 1
-BORROWING: Final = 2
 
 _NOTHING: Final[list[memoryview]] = []
 
@@ -103,11 +98,9 @@ class Reading:
                     raise OSError(EISDIR, "is a directory")
                 parts = [memoryview(bytes(inode.payload[offset:end]).ljust(end - offset, b"\0"))]
             elif not direct and (inode.mappable or inode.direct_opens):
-                is_own = self._promises.needs_none(inode, offset, end)
-                is_covered = is_own or await self._cover(inode, offset, end, attempt)
+                if not self._promises.needs_none(inode, offset, end):
+                    await self._promises.cover(inode, offset, end, attempt)
                 parts = await self._read_blocks(inode, offset, end)
-                if not is_covered:
-                    self._promises.lend(inode, offset, end)
             else:
                 inode.has_unpromised |= not direct
                 parts = await self._read_blocks(inode, offset, end)
@@ -115,34 +108,28 @@ class Reading:
                 self._kernel.raise_size(inode)  # after this reply, which unlocks the page
             return parts
         finally:
+            if attempt == BORROWING:
+                self._promises.end_loan(inode, offset, offset + size)
             self._drop(glock, state)
-
-    async def _cover(self, inode: Inode, offset: int, end: int, attempt: int) -> bool:
-        try:
-            await self._promises.cover(inode, offset, end, insists=attempt == INSISTING)
-        except Unpromised as error:
-            if attempt != BORROWING:
-                raise error
-            return False
-        return True
 
     async def read_unpromised(
         self, ino: int, handle: int, offset: int, size: int, *, is_mapped: bool
     ) -> list[memoryview]:
         """Implements `corral.api.mappings.Promising`. Only the read of a single page waits for space, because a recall
         could wait for the other pages of a longer one. After an error, the kernel reads its page alone."""
-        if not is_mapped:
-            return await self.read(ino, handle, offset, size, paged=True, attempt=BORROWING)
-        insist = partial(self._insist, ino, handle, offset, size)
+        again = partial(self._insist if is_mapped else self._borrow, ino, handle, offset, size)
         if size > PAGE:
-            return await insist()
+            return await again()
         try:
-            return await with_room(self.volume, insist, paged=True)
+            return await with_room(self.volume, again, paged=True)
         except Unpromised as error:
             if error.errno != EDQUOT:
                 raise error
         await self._promises.recall()
-        return await insist()
+        return await again()
+
+    async def _borrow(self, ino: int, handle: int, offset: int, size: int) -> list[memoryview]:
+        return await self.read(ino, handle, offset, size, paged=True, attempt=BORROWING)
 
     async def _insist(self, ino: int, handle: int, offset: int, size: int) -> list[memoryview]:
         """Waits for the end of a freeze, as a write does."""

@@ -4,7 +4,8 @@ Each slot fills the resource groups in an order of its own (`placement.py`), so 
 Large files leave a margin in each group until they have passed through all. Otherwise the last percent of a small
 filesystem would lie in one group, which all nodes would pass back and forth.
 
-A search begins behind the groups that are probably full (`fullgroups.py`), and fails only after it has examined all.
+A search begins behind the groups that are probably full (`fullgroups.py`), and fails only after it has examined all. It
+leaves the `floor` of each group free, unless it *digs* for pages that the kernel has or needs (ops/kernel/promises.py).
 
 Blocks taken or freed are journaled and counted in the same step. A freed block is given out again only after the commit
 that freed it is durable (GFS-5). With quotas, a step gets a ticket before its groups, and `HeldGroups.done` charges it.
@@ -22,12 +23,12 @@ from corral.gfs.disk.meta import Meta
 from corral.gfs.disk.rgrp import WINDOW, Rgrp
 from corral.gfs.locking.glock import EX, SH
 from corral.gfs.space.aside import Aside, Wish
-from corral.gfs.space.escrow import Escrow
+from corral.gfs.space.escrow import STEP_MAX, Escrow
 from corral.gfs.space.fullgroups import FullGroups
 from corral.gfs.space.quota.admission import NO_INTENTS, Admission
 from corral.gfs.space.quota.table import Table
 from corral.gfs.space.quota.tickets import Intent, Ticket
-from corral.gfs.space.totals import Totals
+from corral.gfs.space.totals import SPARE, Totals
 from corral.gfs.volume import Volume
 
 NO_ROOM: Final = (ENOSPC, EDQUOT)  # A step that needs blocks fails with one of these errors.
@@ -206,19 +207,38 @@ class Allocation:
             raise
 
     async def _space_or_escrow(self, need: int, goal: int, inode: Inode | None) -> "HeldGroups":
-        """Finds the blocks for the write-back of promised pages (GFS-195)."""
+        """Finds the blocks for the write-back of promised or lent pages (GFS-195)."""
         try:
             return await self._space(need, goal, inode, False)
         except OSError as error:
             if error.errno != ENOSPC:
                 raise
-            failure = error
         file = await self.escrow.hold(need)
         if file is None:
-            raise failure
+            return await self.dig(need, goal, inode)
         space = HeldGroups(self.volume, self, [], inode)
         space.escrow = file
         return space
+
+    async def dig(self, need: int, goal: int, inode: Inode | None) -> "HeldGroups":
+        """Holds a group with `need` free blocks, which may be those of its floor. No quota applies."""
+        space = await self._space(need, goal, inode, False, digs=True)
+        space.floor = 0
+        return space
+
+    async def could_dig(self, blocks: int) -> bool:
+        """Returns whether write-backs would find so many blocks now. It changes nothing."""
+        order, start = self._full.order(), self._full.passed
+        for step in range(start, start + order.count):
+            rgrp = self.volume.rgrps[order.group_at(step % order.count)]
+            blocks -= max(0, rgrp.available - STEP_MAX) if await self.count(rgrp) else 0
+            if blocks <= 0:
+                return True
+            await self.volume.yielder.step()
+        return False
+
+    def _has_room(self, rgrp: Rgrp, need: int) -> bool:
+        return rgrp.available >= need + self.totals.floor
 
     def space_nowait(self, need: int, goal: int, inode: Inode) -> "HeldGroups | None":
         """Does what `space` does if the group of `goal` can be used at once, as for most writes that extend a file.
@@ -227,17 +247,20 @@ class Allocation:
         if volume.has_quotas or not volume.knows_size or volume.journal.full or need > volume.journal.step_max:
             return None
         rgrp = volume.rgrps.containing(goal)
-        if rgrp is None or not rgrp.loaded or rgrp.damaged or rgrp.has_margin or rgrp.available < need:
+        if rgrp is None or not rgrp.loaded or rgrp.damaged or rgrp.has_margin or not self._has_room(rgrp, need):
             return None
         if rgrp.glock.state != EX or not volume.locks.try_hold(rgrp.glock, EX):
             return None
         return HeldGroups(volume, self, [rgrp], inode)
 
-    async def _space(self, need: int, goal: int, inode: Inode | None, waits: bool = True) -> "HeldGroups":
+    async def _space(
+        self, need: int, goal: int, inode: Inode | None, waits: bool = True, *, digs: bool = False
+    ) -> "HeldGroups":
         volume = self.volume
         journal = volume.journal
         if need > journal.step_max:
             raise OSError(ENOSPC, "the directory cannot grow: its table is too large for journals of this size")
+        need += 0 if digs else self.totals.floor
         for attempt in range(2):
             durable = journal.durable  # A later commit may free blocks in a group that the search has passed.
             if not volume.knows_size:
@@ -300,7 +323,7 @@ class Allocation:
         return None if rgrp is None else HeldGroups(self.volume, self, [rgrp], inode).under(ticket)
 
     async def _hold_run(self, count: int, need: int, goal: int) -> Rgrp | None:
-        volume, tries = self.volume, RUN_TRIES
+        volume, tries, need = self.volume, RUN_TRIES, need + self.totals.floor
         if not volume.knows_size:
             await volume.learn_size()
         for rgrp in self._candidates(goal):
@@ -351,7 +374,7 @@ class Allocation:
             if near is not None and self._is_near(near) and not near.damaged:
                 if near is not held and not self._is_idle(near):
                     return near
-                if near.is_free(number, count):
+                if near.is_free(number, count) and self._has_room(near, count):
                     return Aside(near, number, count)
         self._full.windowless = max(self._full.windowless, self._full.passed)
         while wish.skip >= 0 and self._full.windowless < self._end_of_windows():
@@ -359,14 +382,15 @@ class Allocation:
             if not rgrp.damaged:
                 if rgrp is not held and not self._is_idle(rgrp):
                     return rgrp
-                if window := rgrp.find_window():
+                if (window := rgrp.find_window()) and self._has_room(rgrp, count):
                     return Aside(rgrp, window + wish.skip, count)
             self._full.windowless += 1
             if not self._loads_ahead:
                 self._loads_ahead = True
                 self.volume.world.spawn(self._load_ahead(), "gfs: load the next groups for copies")
         rgrp = rgrps[order.group_at(self._full.passed)]
-        return Aside(rgrp, rgrp.find_run(count), count) if self._is_idle(rgrp) and rgrp.has_run(count) else None
+        has_run = self._is_idle(rgrp) and self._has_room(rgrp, count) and rgrp.has_run(count)
+        return Aside(rgrp, rgrp.find_run(count), count) if has_run else None
 
     def _end_of_windows(self) -> int:
         """Returns the place at which the search for a window ends."""
@@ -457,7 +481,7 @@ class Allocation:
                 return space
             space.done()  # Two groups are held in the order of their indexes.
             space = await self._space_of([rgrp.data0, number], inode)
-            if rgrp.available >= need:
+            if self._has_room(rgrp, need):
                 space.rgrp = rgrp
                 return space
             space.done()
@@ -526,7 +550,7 @@ class HeldGroups:
     blocks of all of them. Ends with `done`. If `escrow` is set, the step holds that file instead, and takes its
     blocks."""
 
-    __slots__ = ("_allocation", "_inode", "_ticket", "_volume", "escrow", "rgrp", "rgrps")
+    __slots__ = ("_allocation", "_inode", "_ticket", "_volume", "escrow", "floor", "rgrp", "rgrps")
 
     def __init__(self, volume: Volume, allocation: Allocation, rgrps: list[Rgrp], inode: Inode | None) -> None:
         self._volume = volume
@@ -534,6 +558,7 @@ class HeldGroups:
         self._allocation = allocation
         self._inode = inode  # its `blocks` counts the blocks taken and freed
         self.escrow: Inode | None = None
+        self.floor = allocation.totals.floor
         self.rgrps = rgrps
         if rgrps:
             self.rgrp = rgrps[0]
@@ -546,14 +571,14 @@ class HeldGroups:
     def for_inode(self, inode: Inode | None) -> "HeldGroups":
         """Returns the same held groups for the blocks of another inode, or of none. The result needs no `done`."""
         other = HeldGroups(self._volume, self._allocation, self.rgrps, inode)
-        other.escrow = self.escrow
+        other.escrow, other.floor = self.escrow, self.floor
         if self.rgrps:
             other.rgrp = self.rgrp
         return other
 
     @property
     def available(self) -> int:
-        return self.rgrp.available if self.escrow is None else self._allocation.escrow.files[self.escrow]
+        return self.rgrp.available - self.floor if self.escrow is None else self._allocation.escrow.files[self.escrow]
 
     def add(self, meta: Meta) -> None:
         self._volume.journal.add(meta)
@@ -561,6 +586,8 @@ class HeldGroups:
     def allocate(self, want: int, goal: int) -> tuple[int, int]:
         """One run of data blocks, as long as possible up to `want`: its first block and its length. Raises ENOSPC if
         the group is full. A quota may shorten the run."""
+        if self.floor and self.escrow is None:
+            want = max(1, min(want, self.available - SPARE))
         if want >= LONG and self.escrow is None:
             want = self._allocation.leave_margin(self.rgrp, want)
         if self._ticket is not None:

@@ -9,6 +9,7 @@ from corral.gfs.cache.inode import S_IFREG, Inode
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.extent import ExtentTree
 from corral.gfs.locking.glock import EX
+from corral.gfs.space.allocation import HeldGroups
 from corral.gfs.space.creation import BUSY_PAUSE, Creation, NewFile
 
 CREATE_TRIES: Final = 100  # Other nodes may have the glocks of all free blocks of a group for a moment.
@@ -25,26 +26,30 @@ class Deposits:
         self._escrow: Final = creation.allocation.escrow
         self._volume: Final = creation.volume
 
-    async def add(self, want: int, near: Inode) -> None:
-        """Adds one run of up to `want` blocks, or a file for the next ones. Raises ENOSPC."""
+    async def add(self, want: int, near: Inode, *, digs: bool) -> None:
+        """Adds one run of up to `want` blocks, or a file for the next ones. Raises ENOSPC. If it `digs`, it may take
+        the floors of the groups."""
         volume, files = self._volume, self._escrow.files
         await volume.throttle()
         file = next(reversed(files), None)
         if file is not None:
             await volume.hold(file, EX)
             try:
-                if file not in files or await self._add_run(file, want):
+                if file not in files or await self._add_run(file, want, digs):
                     return
             finally:
                 volume.drop(file, EX)
-        await self._create(near)
+        await self._create(near, digs)
 
-    async def _add_run(self, file: Inode, want: int) -> bool:
+    async def _space(self, goal: int, file: Inode | None, digs: bool) -> HeldGroups:
+        return await (self._allocation.dig(1, goal, file) if digs else self._allocation.space(1, goal, file))
+
+    async def _add_run(self, file: Inode, want: int, digs: bool) -> bool:
         """Returns False if the dinode has no room for another extent."""
         extents = _extents_of(file)
         if not extents.room(0):
             return False
-        space = await self._allocation.space(1, file.goal_data or file.number, file)
+        space = await self._space(file.goal_data or file.number, file, digs)
         try:
             number, count = space.allocate(min(want, space.available), file.goal_data)
             last = extents.last
@@ -56,12 +61,12 @@ class Deposits:
             space.done()
         return True
 
-    async def _create(self, near: Inode) -> None:
+    async def _create(self, near: Inode, digs: bool) -> None:
         """Creates a file that belongs to root, lies in no directory, and counts for no quota."""
         volume, creation = self._volume, self._creation
         new = NewFile(await creation.new_formal(), S_IFREG, Caller(0, 0, 0), 0, b"")
         for _ in range(CREATE_TRIES):
-            space = await self._allocation.space(1, near.number, None)
+            space = await self._space(near.number, None, digs)
             try:
                 glock = await creation.find_free(space.rgrp, near.number)
                 if glock is not None:

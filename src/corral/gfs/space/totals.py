@@ -15,12 +15,15 @@ from corral.gfs.locking.glock import EX, SH, TRY
 from corral.gfs.volume import Volume
 
 SPARE: Final = 2  # Data never gets so many blocks of each group, because an extent may need them for nodes.
+FLOOR_MAX: Final = 32
 
 
 @final
 class Totals:
     def __init__(self, volume: Volume) -> None:
         self.volume: Final = volume
+        # Each group keeps so many more blocks for pages that the kernel gets on a full disk (GFS-197).
+        self.floor = min(FLOOR_MAX, volume.superblock.rgrp_blocks // 2048 * 8)
         self.free_change = 0  # this slot's change since it last added its changes to the totals
         self.dinode_change = 0
         self._change: Inode  # the system file with these two numbers
@@ -94,5 +97,5 @@ class Totals:
         total += volume.rgrps.grown.blocks
         free += volume.rgrps.grown.blocks
         free = min(max(0, free + self.free_change), total)  # other nodes may have used or freed more since
-        available = max(0, free - SPARE * len(volume.rgrps))
+        available = max(0, free - (SPARE + self.floor) * len(volume.rgrps))
         return FilesystemUsage(fmt.BLOCK, total, free, available, max(0, dinodes + self.dinode_change) + free, free)

@@ -11,11 +11,13 @@ from corral.api.mappings import Unpromised
 from corral.base.time import SECOND
 from corral.gfs.cache.kernel.promised import PageSet
 from corral.gfs.disk.format import BLOCK
+from corral.gfs.locking.changes import DRAINING
 from corral.gfs.locking.glock import EX
 from corral.gfs.ops.kernel import promises
-from corral.gfs.ops.kernel.promises import RESERVE, Promises
+from corral.gfs.ops.kernel.promises import OVERDRAFT, RESERVE, Promises
 from corral.gfs.ops.reading import Reading
 from corral.gfs.space.escrow import Escrow
+from corral.gfs.space.totals import FLOOR_MAX
 from tests.support.engines.gfs.nodes import ME
 from tests.support.engines.gfs.scrubs import found, scrub
 from tests.support.gfs.mounted import Mounted, fails
@@ -57,6 +59,12 @@ class Paging(Kernel):
             if page not in self.pages:
                 self.fill(page)
             self.changed.add(page)
+
+    async def race(self, page):
+        """Reads a page without a mapping. A mapping changes it before the mount can drop it."""
+        await self.fs.read_unpromised(self.ino, self.handle, page * BLOCK, BLOCK, is_mapped=False)
+        self.pages.add(page)
+        self.changed.add(page)
 
     async def invalidate_inode(self, ino, offset=0, length=0):
         end = (offset + length + BLOCK - 1) // BLOCK if length else 1 << 40
@@ -118,6 +126,13 @@ def fill_disk(world, fs, name=b"filler", *, hurries=False):
 def alone():
     m = Mounted(blocks=4096)
     return m, Paging(m.world, m.fs)
+
+
+def on_a_full_disk():
+    m, kernel = alone()
+    m.fs.totals.floor = FLOOR_MAX  # These groups are too small to have one.
+    fill_disk(m.world, m.fs)
+    return m, kernel
 
 
 def test_a_set_of_pages_agrees_with_a_plain_set():
@@ -233,8 +248,7 @@ def test_the_last_page_is_dropped_if_a_punch_frees_its_block():
 
 
 def test_a_read_on_a_full_disk_gets_pages_that_are_dropped():
-    m, kernel = alone()
-    fill_disk(m.world, m.fs)
+    m, kernel = on_a_full_disk()
     assert kernel.fill(5, is_mapped=False) == bytes(BLOCK), "GFS-197"
     wait(m.world)
     assert not kernel.pages, "GFS-196"
@@ -247,9 +261,47 @@ def test_plant_each_reader_counts_as_a_mapping(patch: pytest.MonkeyPatch) -> Non
     patch.setattr(Reading, "read_unpromised", lambda self, *place, is_mapped: self._insist(*place))
 
 
+@pytest.mark.parametrize("is_frozen", [False, True])
+def test_no_store_into_a_lent_page_is_lost_on_a_disk_that_was_full_before(is_frozen):
+    m, kernel = on_a_full_disk()
+    done = 0
+
+    async def race():
+        if is_frozen:
+            m.volume.changes.close(DRAINING)
+        await kernel.race(2 * done)
+        m.volume.changes.open()
+
+    with fails(ENOSPC):  # The floors are used up in the end.
+        while True:
+            m.run(race())
+            done += 1
+            wait(m.world)
+    m.volume.changes.open()
+    assert done > FLOOR_MAX, "GFS-197"
+    assert kernel.stored() == list(range(0, 2 * done, 2)), "GFS-195"
+    m.unmount_clean()
+
+
+def test_a_reader_leaves_the_floors_to_those_on_other_nodes():
+    pair = Pair()
+    kernel = Paging(pair.world, pair.one, pages=4000)
+    pair.two.volume.kernel.notifier = Kernel(pair.world)
+    pair.one.totals.floor = pair.two.totals.floor = FLOOR_MAX
+    entry, opened = pair.run(pair.two.create(ROOT, b"other", 0o644, O_RDWR, ME))
+    pair.run(pair.two.setattr(entry.ino, Changes(size=PAGES * BLOCK), None, ME))
+    fill_disk(pair.world, pair.two)
+    with fails(ENOSPC):  # This takes all floors.
+        pair.run(pair.one.read_unpromised(kernel.ino, kernel.handle, 0, 4000 * BLOCK, is_mapped=False))
+    with fails(ENOSPC):  # A mapping gets none of them.
+        pair.run(pair.one.read_unpromised(kernel.ino, kernel.handle, 0, 2 * BLOCK, is_mapped=True))
+    kernel.fill(5, is_mapped=False)
+    assert pair.run(pair.two.read_unpromised(entry.ino, opened.handle, 0, BLOCK, is_mapped=False)), "GFS-197"
+    wait(pair.world)
+
+
 def test_a_slow_reader_gets_its_lent_pages_in_the_end():
-    m, kernel = alone()
-    fill_disk(m.world, m.fs)
+    m, kernel = on_a_full_disk()
     for _ in range(10):
         kernel.fill(5, is_mapped=False)
         m.run(m.world.sleep_until(m.world.now() + SECOND // 20))
@@ -272,6 +324,16 @@ def test_a_write_of_another_node_gets_the_space_of_pages_that_were_only_read():
 @caught_by("GFS-198", test_a_write_of_another_node_gets_the_space_of_pages_that_were_only_read)
 def test_plant_promises_are_never_recalled(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Promises, "_begin_recall", lambda _self: None)
+
+
+def test_a_pause_stores_promised_pages_on_a_full_disk():
+    pair = Pair()
+    kernel = Paging(pair.world, pair.one)
+    kernel.store(range(50))
+    fill_disk(pair.world, pair.two)
+    pair.run(pair.one.pausing.give_up_idle())
+    pair.run(pair.one.pausing.pause())
+    assert pair.read(pair.two, kernel.ino)[::BLOCK].count(b"m") == 50, "GFS-195"
 
 
 @pytest.mark.parametrize("end", ["close", "unmount", "crash"])
@@ -333,15 +395,11 @@ def test_a_quota_that_fills_later_refuses_no_promised_page():
     m.unmount_clean()
 
 
-def test_lent_pages_exceed_a_quota_only_by_the_reserve():
+def test_loans_end_before_their_pages_exceed_a_quota_by_much():
     m, kernel = under_quota(2)
-
-    async def race(page):
-        await m.fs.read_unpromised(kernel.ino, kernel.handle, page * BLOCK, BLOCK, is_mapped=False)
-        kernel.pages.add(page)
-        kernel.changed.add(page)
-
-    for page in range(RESERVE + 20):
-        m.run(race(page))
-        m.run(m.world.sleep_until(m.world.now() + SECOND))
-    assert RESERVE - 5 < m.stat("limited/sparse").blocks // 8 <= RESERVE + 1
+    for page in range(OVERDRAFT):
+        m.run(kernel.race(page))
+        m.world.settle()
+    with fails(EDQUOT):
+        m.run(kernel.race(OVERDRAFT))
+    assert kernel.stored() == list(range(OVERDRAFT)), "GFS-195"

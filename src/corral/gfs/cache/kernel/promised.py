@@ -3,7 +3,6 @@
 from collections.abc import Callable
 from typing import Final, final
 
-ANY: Final = -1
 WINDOW: Final = 64  # This many pages share one integer as their bitmap.
 WINDOW_NODES: Final = 4  # The pages of one window may divide a leaf of the file and one of its family, and the parents.
 
@@ -91,16 +90,14 @@ class Promised:
         self.pages: Final = PageSet()  # The escrow has blocks for these pages.
         self.holes: Final = PageSet()  # These pages among them will add to the quotas that `keys` names.
         self.keys: list[int] = []
-        self.lent: Final = PageSet()  # The kernel has got these pages without a promise, and is about to drop them.
+        self.lent: Final = PageSet()  # The escrow has blocks for these too, but only until the kernel has dropped them.
         self.last_lent = 0, 0  # These are the first page and the end of the last loan,
         self.loan_ns = 0  # and this is its time.
         self.leaving: Final[list[PageSet]] = []  # Each drop under way has the pages that no READ has filled again.
         self.clones = 0  # While clones of the file are under way, each page counts as shared.
         self.was_written = False  # A write has filled pages during a clone.
         self.is_recalled = False
-        # These are set only while the write-back of such pages holds the file.
-        self.may_draw = False  # It may take blocks of the escrow.
-        self.grace = 0  # It may exceed the limit of a quota by so many blocks, or by ANY.
+        self.may_draw = False  # The write-back of such pages holds the file. It may use the escrow, and exceed quotas.
 
     def end_write_back(self) -> None:
-        self.may_draw, self.grace = False, 0
+        self.may_draw = False

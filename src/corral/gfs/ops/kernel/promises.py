@@ -6,12 +6,12 @@ A promise ends when its page has a block of its own, or when the kernel has drop
 make the kernel drop their pages, which writes the changed ones back.
 
 Without space, a process that maps the file gets an error, and so SIGBUS. Any other one gets *lent* pages, which are
-dropped at once. RESERVE covers that moment.
+dropped at once. For that moment, the escrow may take the floors of the groups, which no ordinary write gets.
 
 Invariants:
-  GFS-195  The write-back of a promised page lacks neither space nor quota, whatever other writers and nodes have taken.
-  GFS-196  A page of a hole or of a shared extent that a mapping can change is promised, or is being dropped.
-  GFS-197  A lack of space fails no read of a process that does not map the file for writing.
+  GFS-195  The write-back of a promised or lent page lacks neither space nor quota, whatever other writers have taken.
+  GFS-196  A page of a hole or of a shared extent that a mapping can change is promised or lent.
+  GFS-197  A lack of space fails no read of a process without a writable mapping, unless the floors are used up.
   GFS-198  The escrow returns when its promises have ended, and a write that lacks space ends them.
 """
 
@@ -26,7 +26,7 @@ from corral.base.errors import ClusterError
 from corral.base.time import MILLISECOND, SECOND, Instant
 from corral.base.world import Timer
 from corral.gfs.cache.inode import Inode
-from corral.gfs.cache.kernel.promised import ANY, PageSet, Promised
+from corral.gfs.cache.kernel.promised import PageSet, Promised
 from corral.gfs.cache.quota import keys_of
 from corral.gfs.disk.format import BLOCK, RESERVED
 from corral.gfs.locking.glock import EX, IO
@@ -37,7 +37,13 @@ from corral.gfs.space.shortage import PATIENCE, PAUSE_MIN
 
 T = TypeVar("T")
 
-RESERVE: Final = 256  # blocks, as many as one READ fills
+# A read that lacks space for a promise raises Unpromised. Its next attempt insists on space, or gets lent pages.
+FIRST: Final = 0
+INSISTING: Final = 1
+BORROWING: Final = 2
+
+RESERVE: Final = 256  # The escrow has so many blocks beyond the promises, for higher nodes of trees and for loans.
+OVERDRAFT: Final = 256  # So many lent pages may be stored beyond a quota, before a loan needs room in it too.
 PROMISED_MAX: Final = 2 << 20  # A mount recalls its promises beyond 8 GiB,
 PROMISED_SHARE: Final = 8  # and beyond one in so many blocks that would be free without them,
 PROMISED_MIN: Final = 4096  # but not below 16 MiB.
@@ -60,8 +66,12 @@ class Promises:
         self._deposits: Final = deposits
         self._files: Final[dict[Inode, Promised]] = {}
         self._cost = 0  # This is the sum over the promised pages of these files.
-        self._wanted = 0  # The reads that are enlarging the escrow will add this to the cost.
         self._holes: Final[Counter[int]] = Counter()  # This counts their holes by the keys of quotas.
+        self._lent = 0  # This is the sum over the lent pages.
+        self._lent_max = 0  # So much of the escrow may come from the floors, so no promise gets it.
+        self._wanted = 0  # The reads that are enlarging the escrow will add this to these sums.
+        self._overdrafts: Final[Counter[tuple[int, ...]]] = Counter()  # the lent pages that were stored, by their keys
+        self._is_lending = False  # The last read has asked for a loan.
         self._short_until: Instant = 0
         self._is_settling = False
         self._timer: Timer | None = None
@@ -78,9 +88,9 @@ class Promises:
         logical, _, count, is_written = extents.find(first)
         return is_written and end <= (logical + count) * BLOCK
 
-    async def cover(self, inode: Inode, offset: int, end: int, *, insists: bool) -> None:
-        """Promises space for the pages that a READ of the held file fills, or raises Unpromised. With `insists`, the
-        caller has passed the gate for changes, and a recent shortage does not keep it from searching for space."""
+    async def cover(self, inode: Inode, offset: int, end: int, attempt: int) -> None:
+        """Promises or lends the pages that a READ of the held file fills, or raises Unpromised. An INSISTING caller has
+        passed the gate for changes. A BORROWING one calls `end_loan` before its reply."""
         first, last = offset // BLOCK, (end + BLOCK - 1) // BLOCK
         if self._kernel.notifier is None or inode.extents is None:
             return
@@ -92,52 +102,71 @@ class Promises:
         promised = self._of(inode)
         for leaving in promised.leaving:
             leaving.remove(first, last)
+        if promised.lent.count:
+            with self._counted(promised):
+                promised.lent.remove(first, last)
         pages = pages.without(promised.pages)
         if not pages.count:
             return
         holes = holes.without(promised.holes)
         try:
-            is_limited = await self._make_room(inode, pages.cost, holes.count, insists)
+            is_limited = await self._make_room(inode, pages.cost, holes.count, attempt)
         except OSError as error:
             if error.errno not in NO_ROOM:
                 raise
             raise Unpromised(error.errno, error.strerror) from None
         promised = self._of(inode)
         with self._counted(promised):
-            promised.pages.update(pages)
-            promised.holes.update(holes)
+            if attempt == BORROWING:
+                promised.lent.update(pages)
+            else:
+                promised.pages.update(pages)
+                promised.holes.update(holes)
             promised.keys = keys_of(inode.uid, inode.gid, inode.quota_directory)
-        promised.lent.subtract(pages)
         self._volume.deletions.show()
         if is_limited and max(self._holes[key] for key in promised.keys) > LIMITED_MAX:
             self._begin_recall()
 
-    async def _make_room(self, inode: Inode, cost: int, holes: int, insists: bool) -> bool:
-        """Returns whether a limit of a quota applies. It does not wait after it has found the escrow large enough."""
-        volume, escrow = self._volume, self._escrow
-        is_counted = holes > 0 and volume.has_quotas
-        if not is_counted and escrow.usable >= self._cost + cost + RESERVE:
+    async def _make_room(self, inode: Inode, cost: int, holes: int, attempt: int) -> bool:
+        """Returns whether a limit of a quota applies. It does not wait after it has found the escrow large enough.
+        During a freeze the escrow cannot grow, so a loan relies on the blocks that its write-back could dig for."""
+        volume, keys = self._volume, tuple(keys_of(inode.uid, inode.gid, inode.quota_directory))
+        is_loan = self._is_lending = attempt == BORROWING
+        need = cost if is_loan else cost + max(RESERVE, self._lent_max)
+        if is_loan:
+            self._lent_max = max(self._lent_max, self._lent + cost)
+        is_counted = holes > 0 and volume.has_quotas and (not is_loan or self._overdrafts[keys] >= OVERDRAFT)
+        if not is_counted and self._lack(need) <= 0:
             return False
         is_short = volume.world.now() < self._short_until
-        if not insists and not volume.changes.enter_nowait():
+        if attempt != INSISTING and not volume.changes.enter_nowait():
+            if is_loan and await self._allocation.could_dig(self._lack(need)):
+                return False
             raise OSError(ENOSPC, "no space can be taken during a freeze")
         self._wanted += cost
         try:
             is_limited = is_counted and await self._allocation.quotas.require(inode, holes, self._holes)
-            while (lack := self._cost + cost + RESERVE - escrow.usable) > 0:
-                if is_short and not insists:
+            if is_counted:
+                del self._overdrafts[keys]
+            while (lack := self._lack(need)) > 0:
+                if is_short and attempt == FIRST:
                     raise OSError(ENOSPC, "space is short")
                 self._settle_later()
-                await self._deposit(lack if is_short else lack + max(RESERVE, self._cost // 4), inode)
+                await self._deposit(
+                    lack if is_short or is_loan else lack + max(RESERVE, self._cost // 4), inode, is_loan
+                )
             return is_limited
         finally:
             self._wanted -= cost
-            if not insists:
+            if attempt != INSISTING:
                 volume.changes.leave()
 
-    async def _deposit(self, want: int, near: Inode) -> None:
+    def _lack(self, need: int) -> int:
+        return self._cost + self._lent + need - self._escrow.usable
+
+    async def _deposit(self, want: int, near: Inode, digs: bool) -> None:
         try:
-            await self._deposits.add(want, near)
+            await self._deposits.add(want, near, digs=digs)
         except OSError:
             self._short_until = self._volume.world.now() + PAUSE
             raise
@@ -146,34 +175,38 @@ class Promises:
         self._volume.deletions.show()
 
     def lend(self, inode: Inode, offset: int, end: int) -> None:
-        """Makes the kernel drop the pages of the held file that have no promise, as soon as it has unlocked them. If
-        the reader was too slow for that, and asks for the same pages again, each loan is twice as long."""
-        if self._kernel.notifier is None:
-            return
+        """Lends a page of the held file that the kernel keeps, although its block has just been freed."""
         if not (inode.mappable or inode.direct_opens):
             inode.has_unpromised = True
+        elif self._kernel.notifier is not None:
+            promised = self._of(inode)
+            with self._counted(promised):
+                promised.lent.add(offset // BLOCK, (end + BLOCK - 1) // BLOCK)
+            self.end_loan(inode, offset, end)
+
+    def end_loan(self, inode: Inode, offset: int, end: int) -> None:
+        """Makes the kernel drop the lent pages in a range of the held file, as soon as it has unlocked them. If the
+        reader was too slow for that, and asks for the same pages again, each loan is twice as long."""
+        promised, first, last = inode.promised, offset // BLOCK, (end + BLOCK - 1) // BLOCK
+        if promised is None or not promised.lent.overlaps(first, last):
             return
-        promised, pages = self._of(inode), PageSet()
-        first, last = offset // BLOCK, (end + BLOCK - 1) // BLOCK
         is_repeated = promised.last_lent[0] < last and first < promised.last_lent[1]
         promised.loan_ns = min(LOAN_MAX, 2 * promised.loan_ns + MILLISECOND) if is_repeated else promised.loan_ns // 2
         promised.last_lent = first, last
+        pages = PageSet()
         pages.add(first, last)
-        pages = pages.without(promised.pages)
-        for leaving in promised.leaving:
-            leaving.subtract(pages)
-        promised.lent.update(pages)
+        pages.subtract(pages.without(promised.lent))
         self._drop(inode, promised, pages)
 
     # --- writes ------------------------------------------------------------------------------------------------------
 
     def begin_write_back(self, promised: Promised, offset: int, end: int) -> None:
-        """Lets the write-back of pages that holds the file use its promises. A program could win many races with lent
-        pages, so these exceed a quota by at most RESERVE."""
+        """Lets the write-back of pages that holds the file use its promises and loans."""
         first, last = offset // BLOCK, (end + BLOCK - 1) // BLOCK
-        is_lent, is_promised = promised.lent.overlaps(first, last), promised.pages.overlaps(first, last)
-        promised.may_draw = is_lent or is_promised or promised.clones > 0
-        promised.grace = ANY if is_promised else RESERVE * is_lent
+        is_lent = promised.lent.overlaps(first, last)
+        promised.may_draw = is_lent or promised.pages.overlaps(first, last) or promised.clones > 0
+        if is_lent and self._volume.has_quotas:  # A program could win any number of races with the drops.
+            self._overdrafts[tuple(promised.keys)] += last - first
 
     def written(self, promised: Promised, offset: int, end: int, *, fills_pages: bool) -> None:
         """Ends the promises for bytes that a write has given blocks of their own. During a clone, these may be shared
@@ -281,17 +314,17 @@ class Promises:
                 if not recalls and promised.loan_ns:
                     await self._volume.world.sleep_until(self._volume.world.now() + promised.loan_ns)
                 await self._invalidate(inode, ranges)
-                if recalls:
-                    with self._counted(promised):
-                        promised.pages.subtract(pages)
-                        promised.holes.subtract(pages)
-                else:
-                    promised.lent.subtract(pages)
+                with self._counted(promised):
+                    for each in (promised.pages, promised.holes) if recalls else (promised.lent,):
+                        each.subtract(pages)
             finally:
                 promised.leaving.remove(pages)
                 if recalls:
                     promised.is_recalled = False
                     self._settle_now()
+                elif self._escrow.files:
+                    self._settle_later()
+                    self._volume.deletions.show()
 
         self._kernel.notify(inode, drop())
 
@@ -332,6 +365,7 @@ class Promises:
 
     def _count(self, promised: Promised, sign: int) -> None:
         self._cost += sign * promised.pages.cost
+        self._lent += sign * promised.lent.cost
         for key in promised.keys:
             self._holes[key] += sign * promised.holes.count
             if not self._holes[key]:
@@ -340,13 +374,15 @@ class Promises:
     # --- the size of the escrow --------------------------------------------------------------------------------------
 
     def _kept(self) -> int:
-        return self._cost + self._wanted + RESERVE if self._files else 0
+        """A mount that only lends keeps no reserve, because the readers on other nodes need the same floors."""
+        reserve = RESERVE if self._cost or not self._is_lending else 0
+        return self._cost + self._lent + self._wanted + reserve if self._files else 0
 
     def _may_free_space(self) -> bool:
-        return self._cost > 0 or self._has_surplus()
+        return self._cost > 0 or self._lent > 0 or self._has_surplus()
 
     def _has_surplus(self) -> bool:
-        return self._escrow.usable > self._kept() + STEP_MAX if self._files else bool(self._escrow.files)
+        return self._escrow.usable > self._kept() + STEP_MAX if self._kept() else bool(self._escrow.files)
 
     def _hurry(self) -> None:
         """Gives all space back that can be, for an operation of any node that lacks some."""
@@ -387,6 +423,7 @@ class Promises:
                         self._begin_recall()
                 if is_due or volume.world.now() < self._short_until:
                     await self._deposits.reduce(self._kept)
+                    self._lent_max = self._lent
         finally:
             self._is_settling = False
             volume.deletions.show()

@@ -254,7 +254,7 @@ def _fits(record: Record, demand: Demand) -> bool:
     """Returns whether the demand fits below the limits, even if all slots use what they were promised."""
     blocks = record.blocks + record.promised_blocks + demand.blocks
     files = record.files + record.promised_files + demand.files
-    if demand.blocks > 0 and 0 < record.limit_blocks < blocks - demand.grace:
+    if demand.blocks > 0 and 0 < record.limit_blocks < blocks:
         return False
     return not (demand.files > 0 and 0 < record.limit_files < files)
 

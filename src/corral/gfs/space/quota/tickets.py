@@ -8,7 +8,6 @@ from collections.abc import Mapping
 from typing import Final, final
 
 from corral.gfs.cache.inode import Inode
-from corral.gfs.cache.kernel.promised import ANY
 from corral.gfs.cache.quota import DIRECTORY, EVERY_DIRECTORY, UNLIMITED, Tally, keys_of
 from corral.gfs.locking.glock import SH
 from corral.gfs.volume import Volume
@@ -32,14 +31,12 @@ class Intent:
 
 @final
 class Demand:
-    """The change of one key's use by a step. The step is refused only if `is_checked` is set, and at `grace`
-    blocks beyond the limit."""
+    """The change of one key's use by a step. The step is refused only if `is_checked` is set."""
 
     def __init__(self) -> None:
         self.blocks = 0
         self.files = 0
         self.is_checked = False
-        self.grace = 0
 
 
 @final
@@ -68,13 +65,12 @@ class Ticket:
         if inode is not None and inode.quota_epoch == tally.epoch:
             keys = keys_of(inode.uid, inode.gid, inode.quota_directory)
             self._before.append((inode, keys))
-            grace = 0 if inode.promised is None else inode.promised.grace
-            if need > 0 and grace != ANY:  # GFS-195
+            if need > 0 and not (inode.promised is not None and inode.promised.may_draw):  # GFS-195
                 self._limiting = _limiting(keys, exempt=by_root or not inode.uid)
             self._demand(keys, inode.blocks + need - inode.quota_blocks, 0, self._limiting)
-            for key in self._limiting if grace or beside else ():
-                self.demands[key].grace = grace
-                self.demands[key].blocks += beside.get(key, 0) if beside else 0
+            if beside:
+                for key in self._limiting:
+                    self.demands[key].blocks += beside.get(key, 0)
 
     def _intend(self, intent: Intent) -> None:
         inode, tally = intent.inode, self._tally
