@@ -28,6 +28,7 @@ from corral.gfs.space.fullgroups import FullGroups
 from corral.gfs.space.quota.admission import NO_INTENTS, Admission
 from corral.gfs.space.quota.table import Table
 from corral.gfs.space.quota.tickets import Intent, Ticket
+from corral.gfs.space.shortage import hurry_briefly
 from corral.gfs.space.totals import SPARE, Totals
 from corral.gfs.volume import Volume
 
@@ -195,8 +196,8 @@ class Allocation:
     ) -> "HeldGroups":  # fmt: skip
         """Holds a group with `need` free blocks, near block `goal` if there are any. `inode`: the file that gets the
         blocks. `intents`: what else the step does to quotas. Raises ENOSPC if there is no such group, and the errors of
-        `Admission.admit`. `waits` is for an operation that shortage.py does not repeat: it waits briefly for the
-        deletions of this mount. `writer`: the file whose write needs the blocks, if they are not charged to it."""
+        `Admission.admit`. `waits` is for an operation that shortage.py does not repeat: it waits briefly for
+        deletions and escrows. `writer`: the file whose write needs the blocks, if they are not charged to it."""
         ticket = await self.quotas.admit(inode, need, intents) if self.volume.has_quotas else None
         try:
             if _may_draw(writer or inode):
@@ -260,7 +261,7 @@ class Allocation:
         journal = volume.journal
         if need > journal.step_max:
             raise OSError(ENOSPC, "the directory cannot grow: its table is too large for journals of this size")
-        need += 0 if digs else self.totals.floor
+        asked, need = need, need if digs else need + self.totals.floor
         for attempt in range(2):
             durable = journal.durable  # A later commit may free blocks in a group that the search has passed.
             if not volume.knows_size:
@@ -288,6 +289,8 @@ class Allocation:
                     break
                 volume.counts["commits_forced"] += 1
                 await journal.commit()  # makes the blocks available that were freed a moment ago
+        if waits and await hurry_briefly(volume):
+            return await self._space(asked, goal, inode, False)
         damaged = next((rgrp.damaged for rgrp in volume.rgrps.used.values() if rgrp.damaged), "")
         if damaged:
             raise OSError(EIO, f"no space left in the sound part of the filesystem: {damaged}")

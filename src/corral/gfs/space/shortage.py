@@ -84,3 +84,14 @@ async def with_room(volume: Volume, attempt: Callable[[], Awaitable[T]], *, page
             raise failure
         if shortage.is_pending:
             await shortage.pause()
+
+
+async def hurry_briefly(volume: Volume) -> bool:
+    """Hurries the work of all mounts that frees space, for an operation that keeps its glocks and is not repeated. That
+    work may need these glocks, so this waits at most a second for its end. Returns whether there was any."""
+    world, end = volume.world, volume.world.now() + SECOND
+    was_pending = is_pending = await volume.deletions.hurry(end)
+    while is_pending and world.now() < end and volume.changes.level == OPEN:
+        await world.sleep_until(world.now() + 2 * PAUSE_MIN)
+        is_pending = await volume.deletions.hurry(end)
+    return was_pending
