@@ -92,8 +92,7 @@ async def _look(content: Content, inode: Inode, offset: int, end: int) -> _Befor
     finally:
         volume.drop(inode, SH)
     usage = await content.allocation.totals.usage()
-    least = usage.blocks_available
-    if count > usage.blocks or (count > least and not await _has_free(content, count, count <= usage.blocks_free)):
+    if count > usage.blocks or (count > usage.blocks_available and not await _has_free(content, count)):
         raise OSError(ENOSPC, "no space left in the filesystem for a range of this size")
     return before
 
@@ -110,7 +109,7 @@ async def _in_holes(content: Content, extents: ExtentTree, block: int, end: int)
     return total
 
 
-async def _has_free(content: Content, count: int, according_to_totals: bool) -> bool:
+async def _has_free(content: Content, count: int) -> bool:
     """Returns whether `count` blocks are free. The bitmaps decide, because other nodes may have freed blocks that are
     not in the totals yet. If too many bitmaps would have to be fetched, the totals decide; they are right half a minute
     later."""
@@ -119,9 +118,9 @@ async def _has_free(content: Content, count: int, according_to_totals: bool) -> 
         await content.volume.yielder.step()
         fetched += 0 if rgrp.counted else rgrp.bitmaps
         if fetched > FETCHED_MAX:
-            return according_to_totals
+            return False
         if await content.allocation.count(rgrp):
-            count -= max(0, rgrp.free - SPARE)
+            count -= max(0, rgrp.free - SPARE - content.allocation.totals.floor)
         if count <= 0:
             return True
     return False

@@ -132,7 +132,7 @@ def test_a_large_file_leaves_the_last_percent_of_the_space_in_many_groups():
     m = on_sparse_disk(1 << 20)
     m.touch("ballast")
     ino, handle = m.open("ballast")
-    total = m.run(m.fs.statfs()).blocks_free
+    total = m.run(m.fs.statfs()).blocks_available
     m.run(m.fs.fallocate(ino, handle, 0, total * 99 // 100 * BLOCK, 0))
     assert sum(rgrp.free > 100 for rgrp in m.volume.rgrps) > len(m.volume.rgrps) // 2
     m.run(m.fs.fallocate(ino, handle, 0, (total - 200) * BLOCK, 0))
