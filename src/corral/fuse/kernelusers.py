@@ -11,6 +11,7 @@ import time
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import lru_cache
+from itertools import islice
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -110,14 +111,13 @@ def is_nfs_server(process: Process) -> bool:
 def confirms_changes(thread: int) -> bool:
     """Returns whether a thread belongs to an NFS server. Such a server confirms a change to its client without a call
     that reaches a FUSE filesystem. A thread outside the mount's namespace of pids has the number 0, and may be one."""
-    try:
-        # A thread of the kernel has no session. The daemon leads its own one, and gives its threads other names.
-        return not thread or _is_named_like_a_server(os.getsid(thread) or thread, int(time.monotonic()))
-    except OSError:  # The caller has been killed.
-        return False
+    return not thread or _is_named_like_a_server(thread, int(time.monotonic()))
 
 
 @lru_cache(maxsize=256)
-def _is_named_like_a_server(pid: int, _second: int) -> bool:
-    """The result is kept for a second at most, because a pid is used again."""
-    return name_of(pid) in (NFSD.encode(), GANESHA)
+def _is_named_like_a_server(thread: int, _second: int) -> bool:
+    """The daemon gives its threads other names, and its main thread is listed first. The result is kept for a second at
+    most, because a pid is used again."""
+    with suppress(OSError), os.scandir(f"/proc/{thread}/task") as threads:  # The caller may have been killed.
+        return any(name_of(int(main.name)) in (NFSD.encode(), GANESHA) for main in islice(threads, 1))
+    return False

@@ -60,12 +60,12 @@ def test_plant_only_the_option_commits(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(VolumeOptions, "commits_for", lambda self, _caller: self.dirsync)
 
 
-def test_a_thread_of_a_daemon_is_recognized_by_the_leader_of_its_session():
+def test_a_thread_of_a_daemon_is_recognized_by_its_main_thread():
     daemon = """import sys, threading
 worker = threading.Thread(target=sys.stdin.read); worker.start()
 print(open("/proc/self/comm", "w").write("ganesha.nfsd") and worker.native_id, flush=True)"""
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-    with subprocess.Popen([sys.executable, "-S", "-c", daemon], start_new_session=True, **pipes) as server:
+    with subprocess.Popen([sys.executable, "-S", "-c", daemon], **pipes) as server:
         assert confirms_changes(int(server.stdout.readline()))
     assert not confirms_changes(server.pid)
     assert not confirms_changes(os.getpid())
