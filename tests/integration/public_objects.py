@@ -98,6 +98,8 @@ NOBODY = corral.Peer(MemberId(99, 1, 1), 0, 0)
 ARGUMENTS = {
     **dict.fromkeys(("name", "resource", "topic", "path", "path1", "source", "target", "existing", "key"), "other"),
     **dict.fromkeys(("new", "path2"), "new"),
+    **dict.fromkeys(("rpath", "lpath"), "/missing"),
+    "permissions": corral.Permissions.parse(0, 0, 0o600, None),
     **dict.fromkeys(("data", "value", "old", "job", "group_id", "member_id"), b"data"),
     **dict.fromkeys(("size", "offset", "uid", "gid", "atime_ns", "mtime_ns", "id", "number", "mode"), 1),
     "lines": [b"line"],
