@@ -411,7 +411,8 @@ class Notifier(Protocol):
     def lock_passed(self, ino: int) -> "asyncio.Future[None]":
         """Returns a future that is done when the call that has the kernel's lock of a file has ended, before a request
         of a later call is served. Until then the filesystem must serve each write, sync and `setattr` of the file. The
-        caller completes the future itself if it stops waiting."""
+        future is also done when a freeze or a restart holds such a request back. The caller completes it itself if it
+        stops waiting."""
 
     def break_leases(self, ino: int, *, for_writer: bool) -> "asyncio.Future[bool] | None":
         """Breaks the leases (F_SETLEASE) of a file that an open for reading or for writing would break. The future is

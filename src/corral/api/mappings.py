@@ -21,4 +21,4 @@ class Promising(Protocol):
     ) -> Sequence[Buffer]:
         """Continues a read that has raised Unpromised. `is_mapped` means that the caller has a shared, writable mapping
         of the file. Such a caller gets pages only with their space, and otherwise ENOSPC or EDQUOT. Any other caller
-        gets its bytes in any case."""
+        gets its bytes, unless the blocks that the filesystem keeps for that are used up."""
