@@ -394,7 +394,8 @@ def unmounts(host: Host) -> None:
 
 @step
 def unmount_in_restart(host: Host) -> None:
-    restarting = threads.submit(command, "node", "restart", "1", f"--dir={host.nodes.layout.root}")
+    """The command may fail, because the mount does not come back by itself."""
+    restarting = threads.submit(command, "node", "restart", "1", f"--dir={host.nodes.layout.root}", check=False)
     successor = until(lambda: (found := servers.waiting_at(host.entry)) and found.starting, "a successor", SECONDS)
     with stopped(successor):
         assert in_time(host.syncfs) == 0
