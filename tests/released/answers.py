@@ -212,10 +212,10 @@ def of_guests(corral: Version, home: Path) -> dict[str, Any]:
 
 
 @contextmanager
-def mounted(corral: Version, home: Path) -> Iterator[Path]:
+def mounted(corral: Version, home: Path, *more: str) -> Iterator[Path]:
     mount = home / "measured"
     mount.mkdir(exist_ok=True)
-    corral.corral("gfs", "mount", home / "disk.img", mount, CORRAL_SOCKET=home / "node1" / "corrald.sock")
+    corral.corral("gfs", "mount", home / "disk.img", mount, *more, CORRAL_SOCKET=home / "node1" / "corrald.sock")
     try:
         yield mount
     finally:

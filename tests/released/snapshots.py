@@ -112,7 +112,7 @@ def use(corral: Version, release: Version, home: Path, directory: Path) -> dict[
 def hand_back(corral: Version, release: Version, home: Path) -> None:
     """Checks that a release goes on with the interrupted restores of `corral`, and loses no file. Call `use` first."""
     socket = home / "node1/corrald.sock"
-    with mounted(corral, home) as mount:
+    with mounted(corral, home, "-o", "nosyncfs") as mount:  # An earlier release knows only this type of mount.
         vm, disk = mount / "vm", mount / "vm/disk.raw"
         corral.python("-c", STAGE, mount, "second")
         assert "of second is completed" in release.corral("snapshot", "restore", vm, "second", CORRAL_SOCKET=socket)
