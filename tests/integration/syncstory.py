@@ -76,6 +76,10 @@ def sync() -> int:
     return 0
 
 
+def syncfs(file: int) -> int:
+    return ctypes.get_errno() if libc.syncfs(file) else 0
+
+
 def waits(call: Future) -> bool:
     return not wait([call], EARLY_S).done
 
@@ -140,7 +144,7 @@ class Host:
         until(lambda: named(GUARDIAN), "the guardian", SECONDS)
 
     def syncfs(self) -> int:
-        return ctypes.get_errno() if libc.syncfs(self.root) else 0
+        return syncfs(self.root)
 
     def write(self) -> bytes:
         """The writer has a session of its own, because a failure of the mount bars it and its ancestors."""
@@ -327,14 +331,16 @@ def restart(host: Host) -> None:
 
 @step
 def failure(host: Host) -> None:
-    """A syncfs that waits gets the error, and a sync does not wait for the next process."""
-    before = host.server
+    """Each syncfs that waits gets the error, and a sync does not wait for the next process."""
+    before, roots = host.server, [os.open(host.path, os.O_RDONLY) for _ in range(5)]
     host.write()
     with stopped(before):
-        syncing = threads.submit(host.syncfs)
-        assert waits(syncing)
+        calls = [threads.submit(syncfs, root) for root in roots]
+        assert all(map(waits, calls))
         os.kill(before, signal.SIGKILL)
-    assert syncing.result(SECONDS) == errno.EIO
+    assert [call.result(SECONDS) for call in calls] == [errno.EIO] * len(roots), "FUSE-59"
+    for root in roots:
+        os.close(root)
     in_time(sync)
     host.wait_for_successor(before)
     in_time(sync)

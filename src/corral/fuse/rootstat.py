@@ -51,12 +51,13 @@ class RootStats:
             self._loop.call_later(WAIT_S / 10, self._look, unique, thread, place)
             return
         self._looks += 1
-        self._loop.run_in_executor(None, _last_attributes, thread, place).add_done_callback(found)
+        looking = self._loop.run_in_executor(None, lambda: last_attributes(place) if _only_asks(thread) else b"")
+        looking.add_done_callback(found)
 
 
-def _last_attributes(thread: int, place: Place) -> bytes:
-    """Returns the reply for a thread, or b"" if it must go on waiting."""
-    file = statx.cached(place[0].encode(errors="surrogateescape")) if _only_asks(thread) else None
+def last_attributes(place: Place) -> bytes:
+    """Returns a reply with the kernel's attributes of the root, or b"" if the mount is no longer at its place."""
+    file = statx.cached(place[0].encode(errors="surrogateescape"))
     if file is None or device_number(*file[statx.DEVICE]) != place[1]:
         return b""
     _, blksize, nlink, uid, gid, mode, ino, size, blocks = file[:9]

@@ -34,6 +34,7 @@ from corral.fuse.mounting import abort_and_detach, abort_connection
 from corral.fuse.mounttable import MountEntry, mounts, own_entry
 from corral.fuse.restart.backlog import append_pending, read_backlog, write_backlog
 from corral.fuse.restart.ledger import FINAL, OVERFLOWED, SERVER, UNREPORTED, Ledger
+from corral.fuse.restart.lossmark import LIMIT_S
 from corral.fuse.restart.standin import StandIn
 from corral.fuse.restart.waiting import ShownWait
 from corral.fuse.servername import NO_CONNECTION, is_barrier, take_guardian_name, take_name
@@ -100,6 +101,7 @@ class Guardian:
         self._block: DirtyBlock | None = None
         self._syncing: asyncio.Task[None] | None = None
         self._standin: StandIn | None = None
+        self._beginning: asyncio.Task[None] | None = None
         self._abandoned = 0  # The other mounts may still keep this grace, which no successor can use.
         self._is_deciding = False  # A successor has been told to go on, and may serve at any moment.
 
@@ -136,9 +138,11 @@ class Guardian:
             self._block.end(is_durable=False)
 
     def _answer_syncs(self) -> None:
-        """Answers the syncs while no process serves. No change is made meanwhile, so none has to wait."""
+        """Answers the syncs while no process serves. No change is made meanwhile, so none waits for a commit."""
 
         async def result() -> int:
+            if self._beginning is not None:  # FUSE-59
+                await asyncio.wait([self._beginning], timeout=LIMIT_S)
             has_losses = self._ledger.words[UNREPORTED] or (self._standin is not None and self._standin.has_losses)
             return errno.EIO if has_losses else 0
 
@@ -270,11 +274,10 @@ class Guardian:
         self._ledger.load()
         kills = parse([self._mount.options], sloppy=True).kills
         standin = StandIn(self._orders.fuse, self._mount.connection, self._ledger, kills=kills)
-        self._standin = standin
+        self._standin, self._beginning = standin, asyncio.create_task(self._begin(standin, passed, has_crashed))
         if self._syncing is None:
             self._answer_syncs()
-        standin.root_stats.place = self._path, self._mount.connection
-        await asyncio.gather(standin.begin(passed, has_crashed=has_crashed), self._wait_gone(standin, has_crashed))
+        await asyncio.gather(self._beginning, self._wait_gone(standin, has_crashed))
         barred = standin.barred.programs()
         names = f"; the processes {', '.join(map(str, barred[:16]))} may have lost data or a lock" * bool(barred)
         log.warning("%s waits for its next process (%s)%s", self._path, reason, names)
@@ -297,6 +300,13 @@ class Guardian:
                 await standin.read_replies.wait_written()  # No other process knows these requests.
                 return
             standin.resume()
+
+    async def _begin(self, standin: StandIn, passed: list[bytes], has_crashed: bool) -> None:
+        place = standin.root_stats.place = self._path, self._mount.connection
+        await standin.begin(passed, has_crashed=has_crashed)
+        has_device = own_entry(self._mount.connection, "", "").has_device
+        if standin.has_losses and self._block is not None and not self._ledger.gets_syncfs(has_device=has_device):
+            await standin.mark.make(place)
 
     async def _wait_gone(self, standin: StandIn, has_crashed: bool) -> None:
         """Waits for the end of the last process, and frees its threads from the locks that waiting requests hold."""

@@ -11,9 +11,8 @@ from collections.abc import Callable
 from typing import Any, Final, final
 
 from corral.base.errors import ClusterError
-from corral.fuse import protocol as p
 from corral.fuse.mount import Mount
-from corral.fuse.restart.ledger import MINOR, OWES_SYNCFS, SENDS_SYNCFS, UNREPORTED
+from corral.fuse.restart.ledger import OWES_SYNCFS, UNREPORTED
 from corral.fuse.syncing import block, trial
 from corral.fuse.syncing.block import DirtyBlock, NoBlock
 from corral.fuse.syncing.mapped import MappedPages
@@ -187,10 +186,7 @@ class _Served:
 
     @property
     def is_passed_on(self) -> bool:
-        """Returns whether the kernel sends SYNCFS."""
-        return bool(self._session.ledger.words[SENDS_SYNCFS]) or (
-            self.mounted.entry.has_device and self._session.ledger.words[MINOR] >= p.SINCE_SYNCFS_OF_FUSEBLK
-        )
+        return self._session.ledger.gets_syncfs(has_device=self.mounted.entry.has_device)
 
     @property
     def has_ended_well(self) -> bool:

@@ -1,10 +1,13 @@
 """Plays syncstory.py on Linux 6.1 in user mode, and checks on this kernel what cannot hang it."""
 
 import compileall
+import errno
 import mmap
 import os
 import shlex
 import shutil
+import signal
+import subprocess
 import sys
 
 import pytest
@@ -12,10 +15,11 @@ import pytest
 from corral.base.errors import ClusterError
 from corral.fuse.mounting import unmount
 from corral.fuse.mounttable import SUBTYPE, mounted_at
+from corral.real.proc import procfs
 from tests.integration import syncstory
 from tests.support.forms import sized
 from tests.support.real import usermode
-from tests.support.real.stories import Mounted
+from tests.support.real.stories import Mounted, guardian_of, until
 
 STEPS = sized("plain mapped other_tools last_in_its_namespace stopped_helpers failure server_killed no_quorum", "")
 SECONDS = 1200
@@ -60,6 +64,27 @@ def test_syncs_cover_mapped_pages_on_this_kernel(tmp_path):
                     assert not call(root)
                     assert syncstory.contains(nodes.layout.disk, content), "FUSE-55"
         os.close(root)
+    finally:
+        nodes.end()
+
+
+@pytest.mark.slow
+@pytest.mark.root
+@pytest.mark.fuse
+def test_a_loss_is_reported_to_each_open_file_without_a_request(tmp_path):
+    """Linux 6.1 passes the error of the block on to all files by itself, so this kernel has to show the mark."""
+    nodes = Mounted(tmp_path / "c", nodes=1, size=100 << 20, options="noidlecommit,nosyncfs")
+    try:
+        nodes.restore()
+        roots, server = [os.open(nodes.mount(1), os.O_RDONLY) for _ in range(3)], nodes.mount_process(1).pid
+        guardian_of(server)
+        subprocess.run(["mkdir", nodes.mount(1) / "lost"], start_new_session=True, check=True)
+        os.kill(server, signal.SIGKILL)
+        until(lambda: procfs.has_died(server), "the end of the process")
+        assert os.listdir(nodes.mount(1)) == []
+        assert [syncstory.syncfs(root) for root in roots] == [errno.EIO] * len(roots), "FUSE-59"
+        for root in roots:
+            os.close(root)
     finally:
         nodes.end()
 

@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from typing import Final, final
 
 from corral.fuse.errors import LedgerError
+from corral.fuse.protocol import SINCE_SYNCFS_OF_FUSEBLK
 from corral.real import syscalls
 
 MAGIC: Final = int.from_bytes(b"corralLG", "little")
@@ -227,6 +228,10 @@ class Ledger:
             self.nodes.set_second(node, row[1] - lookups)
         else:
             self.nodes.remove(node)
+
+    def gets_syncfs(self, *, has_device: bool) -> bool:
+        """Returns whether the kernel sends SYNCFS."""
+        return bool(self.words[SENDS_SYNCFS]) or (has_device and self.words[MINOR] >= SINCE_SYNCFS_OF_FUSEBLK)
 
     def has_mark(self, handle: int, mark: int) -> bool:
         row = self.handles.get(handle)

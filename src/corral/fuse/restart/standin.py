@@ -24,6 +24,7 @@ from corral.fuse.restart.backlog import head_of
 from corral.fuse.restart.barred import Barred
 from corral.fuse.restart.ledger import Ledger
 from corral.fuse.restart.losses import changed_files, count_loss, open_generations, remember_files, remember_sessions
+from corral.fuse.restart.lossmark import LossMark
 from corral.fuse.restart.victims import Losses, Victims, find_victims, mark_losses
 from corral.fuse.rootstat import RootStats
 from corral.real.proc.procfs import name_of
@@ -52,6 +53,7 @@ class StandIn:
         self._signalled: Final = Signalled(self._loop, self._killed)
         self._signalled.is_frozen = lambda _unique: True  # No request has begun.
         self.root_stats: Final = RootStats(self._loop, self._held.__contains__, self._answer_instead)
+        self.mark: Final = LossMark()
         self.is_serving = False
         self.has_losses = True  # A program may have lost data or a lock. `begin` finds that out.
 
@@ -169,6 +171,8 @@ class StandIn:
                 self._ledger.forget(each, lookups)
         elif opcode == p.INTERRUPT:
             self._interrupt(body[0], device.request(length))
+        elif (marking := self.mark.reply(opcode, node, thread)) is not None:
+            self._reply(unique, *marking)
         elif (error := self._result(opcode, thread, body)) is not None:
             self._reply(unique, error, may_wait=is_direct_read(device.header))
         else:
