@@ -3,7 +3,6 @@
 import asyncio
 import os
 import socket
-from collections import defaultdict
 from contextlib import asynccontextmanager
 from unittest.mock import AsyncMock, Mock
 
@@ -11,7 +10,7 @@ import pytest
 
 from corral.fuse import protocol as p
 from corral.fuse.mounttable import device_number, own_entry
-from corral.fuse.restart.ledger import MINOR, OWES_SYNCFS
+from corral.fuse.restart.ledger import MINOR, OWES_SYNCFS, Ledger
 from corral.fuse.syncing import block
 from corral.fuse.syncing.block import BlockFacts, DirtyBlock
 from corral.fuse.syncing.program import ANSWER, ENDED, QUESTION, USER
@@ -25,8 +24,9 @@ class Successor:
     """Has taken a fuseblk over, with one file that may be mapped."""
 
     def __init__(self, minor, server, channel):
-        words = defaultdict(int, {MINOR: minor, OWES_SYNCFS: 1})
-        self.session = Mock(ledger=Mock(words=words), unmounted=asyncio.Future(), has_left=False, notifier=AsyncMock())
+        ledger = Ledger()
+        ledger.words[MINOR], ledger.words[OWES_SYNCFS] = minor, 1
+        self.session = Mock(ledger=ledger, unmounted=asyncio.Future(), has_left=False, notifier=AsyncMock())
         self.session.barred = None
         self.filesystem = Mock(syncfs=AsyncMock(), withdrawn=None, durability=Mock(mapped=lambda: [7], pending=int))
         self.server, self.syncs = server, Syncs("/srv/data", MountOptions())
@@ -47,6 +47,7 @@ async def successor(minor=p.SINCE_SYNCFS_OF_FUSEBLK - 1):
                 yield made
             finally:
                 made.syncs.close()
+                made.session.ledger.close()
 
 
 @pytest.mark.parametrize(("minor", "opens"), [(p.SINCE_SYNCFS_OF_FUSEBLK - 1, 1), (p.SINCE_SYNCFS_OF_FUSEBLK, 0)])
