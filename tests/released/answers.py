@@ -267,7 +267,9 @@ def metrics(corral: Version, home: Path) -> dict[str, Any]:
     def scraped() -> str:
         corral.corral("metrics", "--textfile", file, CORRAL_SOCKET=socket)
         text = file.read_text()
-        return text if "\ncorral_participants_silent 0.0\n" in text else ""  # a busy machine answers late
+        # A busy machine answers late, and counts the images late.
+        awaited = ("\ncorral_participants_silent 0.0\n", "\ncorral_cluster_datastore_provisioned_bytes{")
+        return text if all(each in text for each in awaited) else ""
 
     with mounted(corral, home), holding(corral, socket):
         text = until(scraped, "the figures of all participants")
