@@ -119,6 +119,7 @@ def test_a_write_that_hangs_ends_the_command(image: Path, monkeypatch: pytest.Mo
 
 @pytest.mark.slow
 def test_tune_a_repair_and_its_undo_keep_the_record(image: Path, tmp_path: Path) -> None:
+    images.add_label(image, overwrite=False)  # `corral gfs mkfs` adds the signature in this way.
     images.set_cluster(image, OURS)
     assert f"a datastore of the cluster {OURS}" in gfs("fsck", image)
     assert "has the label already" in gfs("tune", "--label", image)
