@@ -11,6 +11,7 @@ from corral.gfs.disk.extent import ExtentTree
 from corral.gfs.locking.glock import EX
 from corral.gfs.space.allocation import HeldGroups
 from corral.gfs.space.creation import BUSY_PAUSE, Creation, NewFile
+from corral.gfs.space.escrow import STEP_MAX
 
 CREATE_TRIES: Final = 100  # Other nodes may have the glocks of all free blocks of a group for a moment.
 
@@ -49,6 +50,7 @@ class Deposits:
         extents = _extents_of(file)
         if not extents.room(0):
             return False
+        want += max(0, STEP_MAX - self._escrow.files[file])  # The first blocks of each file are not usable.
         space = await self._space(file.goal_data or file.number, file, digs)
         try:
             number, count = space.allocate(min(want, space.available), file.goal_data)

@@ -20,8 +20,10 @@ from random import Random
 from unittest.mock import patch
 
 from corral.api.gfs import FALLOC_KEEP_SIZE, O_DIRECT, O_RDONLY, O_RDWR, ROOT, Changes
+from corral.api.mappings import Unpromised
 from corral.fuse import protocol as p
 from corral.gfs.ops import copies
+from corral.gfs.space.totals import FLOOR_MAX
 from tests.support.engines.direct_pump import PASSED_ON, SimulatedPump
 from tests.support.engines.gfs.clones import newest_overtakes, parked_in
 from tests.support.engines.gfs.crash import SECTOR, ViolationError, before_flush, forget_removed, power_lost, survey
@@ -56,8 +58,11 @@ class Pages:
             await self._unlocked(ino, block, block + 1)
         if (ino, block) not in self._pages:
             self._locked[ino, block] = []
-            data = b"".join(await filesystem.read(ino, handle, block * BLOCK, BLOCK))
-            self._pages[ino, block] = data.ljust(BLOCK, b"\0")
+            try:
+                parts = await filesystem.read(ino, handle, block * BLOCK, BLOCK)
+            except Unpromised:
+                parts = await filesystem.read_unpromised(ino, handle, block * BLOCK, BLOCK, is_mapped=False)
+            self._pages[ino, block] = b"".join(parts).ljust(BLOCK, b"\0")
             for waiter in self._locked.pop((ino, block)):
                 waiter.set_result(None)
         return self._pages[ino, block]
@@ -330,6 +335,7 @@ class Play:
         await self.cluster.begin()
         for node in self.cluster.nodes:
             node.filesystem.clones.least = 1
+            node.filesystem.totals.floor = FLOOR_MAX  # These groups are too small to have one.
             node.filesystem.volume.device.disk.sector = self.sector
             node.filesystem.volume.kernel.notifier = Pages(node.world)
             self.pumps[node] = SimulatedPump(node.world, node.filesystem, threads=node.slot != 1)
@@ -350,7 +356,7 @@ class Play:
         await self.close(node, template, opened.handle)
         if self.is_full:
             _, opened = await filesystem.create(ROOT, b"ballast", 0o644, O_RDWR, ME)
-            blocks = (await filesystem.statfs()).blocks_free - self.rng.randrange(56, 176)
+            blocks = (await filesystem.statfs()).blocks_available - self.rng.randrange(56, 176)
             await filesystem.fallocate(0, opened.handle, 0, blocks * BLOCK, FALLOC_KEEP_SIZE)
         await filesystem.sync()
         return node
