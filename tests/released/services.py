@@ -36,6 +36,12 @@ class MixedHosts(PacedHosts):
         with mock.patch.dict(os.environ, PYTHONPATH=str(self._link(node))):
             super().boot(node)
 
+    def corral(self, *words):
+        """A released service knows only the type of mount that an upgrade leaves in place, as `nosyncfs` does."""
+        if words[:2] == ("datastore", "add"):
+            words = (*words[:-1], f"{words[-1]},nosyncfs")
+        return super().corral(*words)
+
     def released(self, *words):
         command = sys.executable, "-m", "corral.cli.main", "--dir", str(self.layout.root), *words
         return self.run("env", f"PYTHONPATH={V0_4.version().sources}", *command)
