@@ -91,6 +91,7 @@ STORIES: Final = {
     "direct-paths-lost": direct.paths_lost,
     "node-restarted": stories.node_restarted,
     "rebooted": stories.rebooted_after_init,
+    "rebooted-alone": stories.rebooted_without_quorum,
     "node-added": stories.node_added,
     "demo": vm.demo,
     "weekly-jobs": datastores.weekly_jobs,
@@ -118,7 +119,7 @@ STORIES: Final = {
 PLAN: Final = {
     THREE: (
         "coherence check-device snapshot thaws power-lost cut-off node-frozen network-down "
-        "keys-lost-then-fence later-path node-restarted",
+        "keys-lost-then-fence later-path node-restarted rebooted-alone",
         "",
         "no-fault paths-lost one-path-lost frozen-30 frozen-90 restart keys-lost thin-full late-write foreign-key "
         "former-keys all-power-lost frozen-600",

@@ -51,6 +51,22 @@ def power_lost_after_sync(stage: Stage) -> None:
         stage.recover()
 
 
+def rebooted_without_quorum(stage: Stage) -> None:
+    """The last host reboots under its writers. The sync of `reboot -f` may wait, but only until the quorum returns."""
+    rig, last, others = stage.rig, max(stage.nodes), sorted(stage.nodes)[:-1]
+    stage.may_reset(*stage.nodes)
+    for command, may_wait in (("systemctl reboot", False), ("reboot -f", True)):
+        rig.power_off(*others)
+        stage.wait_stopped(last)
+        boots, began = rig.resets(last), time.monotonic()
+        rig.run(last, f"(sleep 0.5; {command}) &")
+        rig.power_on(*others * may_wait, wait=False)
+        wait_for("the reboot", lambda boots=boots: rig.resets(last) > boots)
+        stage.notes.append(f"`{command}` took {time.monotonic() - began:.0f} s")
+        rig.power_on(*others * (not may_wait))
+        stage.recover()
+
+
 def node_cut_off(stage: Stage) -> None:
     """It comes back with its filesystem, and its machine keeps running."""
     stage.may_fail(VICTIM)
