@@ -49,7 +49,7 @@ async def with_a_late_joiner(sim, older=()):
 @pytest.mark.parametrize(
     ("pair", "verdict", "older", "words"),
     [
-        ((1, 3), DROP, (), "node 1 cannot connect to n3:7402 of node 3 (no answer within 1 s)"),
+        ((1, 3), DROP, (), "node 1 cannot connect to n3:7402 of node 3 (no answer within 1.5 s)"),
         ((3, 2), REJECT, (), "node 3 cannot connect to n2:7402 of node 2 (connection refused)"),
         ((3, 1), DROP, (1, 2), "node 3 cannot connect to n1:7402 of node 1"),
         ((2, 3), REJECT, (1,), "node 2 cannot connect to n3:7402 of node 3"),

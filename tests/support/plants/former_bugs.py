@@ -4,6 +4,7 @@ from typing import NamedTuple
 
 from corral.dlm.recovery import Recovery
 from corral.gfs.tools.fsck.evidence import lostwrites
+from corral.node.supervision.portcheck import PortTests
 from tests.support.engines import keys_pair
 from tests.support.gfs.quotas import QuotaWork
 from tests.support.plants.source import rewrite
@@ -27,6 +28,7 @@ BUGS = {
     "undone_times_count_as_a_lost_write": Bug(
         "CRASH-FSCK", lostwrites, "_is_newer", "differs_only_in_times(logged, dinode)", "False"
     ),
+    "a_lost_packet_counts_as_a_firewall": Bug("firewalls", PortTests, "_connect_ns", "CONNECT_MIN_NS", "SECOND"),
     # These two were bugs of a checker and of a workload.
     "allowed_writers_count_as_fenced": Bug("FENCE-14", keys_pair.Host, "go_alone", "pair.barred.discard(self.me)", "0"),
     "a_full_quota_counts_as_a_failure": Bug(

@@ -36,7 +36,7 @@ from corral.node.supervision.supervisor import Supervisor
 
 Ask = Callable[[dict[str, Any]], Awaitable[list[answers.NodeAnswer]]]
 
-CONNECT_MIN_NS: Final = SECOND  # A TLS handshake is slow on a saturated machine.
+CONNECT_MIN_NS: Final = 1500 * MILLISECOND  # TCP repeats a lost first packet after a second.
 CONNECT_MAX_NS: Final = 4 * SECOND
 PAUSE_MAX_NS: Final = 500 * MILLISECOND  # between two tests
 REMEMBERED_NS: Final = 900 * SECOND  # A closed port is reported for this long, unless a later test passes.
