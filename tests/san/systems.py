@@ -186,8 +186,10 @@ class Corral:
 
     def wait_healthy(self) -> None:
         """A mount that has failed may have lost a record that was not synced yet, and warns of that for a day. The
-        guests have no NTP, and their clocks fall behind on a busy machine, so one that has just booted is ahead."""
-        self.wait_for_words(1, "health", r"^HEALTH_(OK|WARNING:(;? (CHANGES_LOST|CLOCK_DIFFERS) \([^)]*\))+$)")
+        guests have no NTP, and their clocks fall behind on a busy machine, so one that has just booted is ahead.
+        After an upgrade, each mount of the release asks for a new mount."""
+        codes = "CHANGES_LOST|CLOCK_DIFFERS" + ("|SYNC_IMPAIRED" if self.setup.release else "")
+        self.wait_for_words(1, "health", rf"^HEALTH_(OK|WARNING:(;? ({codes}) \([^)]*\))+$)")
         if self.setup.agent == "reservations":
             for lun in self.setup.luns:
                 wait_for(f"a key of each node on each path of LUN {lun}", lambda lun=lun: self.is_guarded(lun))
