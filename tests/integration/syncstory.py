@@ -420,10 +420,15 @@ def unmount_in_restart(host: Host) -> None:
 
 @step
 def mount_and_guardian_killed(host: Host) -> None:
+    """The second sync waits with the lock of the page."""
     host.write()
     with stopped(*(pids := [host.server, *named(GUARDIAN)])):
+        assert waits(first := threads.submit(sync))
+        assert waits(second := threads.submit(sync))
         for pid in pids:
             os.kill(pid, signal.SIGKILL)
+    assert not wait([first, second], SECONDS).not_done
+    assert named(SERVER_NAME), "FUSE-60"
     for _ in range(3):
         assert in_time(host.syncfs) == errno.EIO, "FUSE-60"
         in_time(sync)

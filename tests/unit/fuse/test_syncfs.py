@@ -283,24 +283,28 @@ def test_the_spare_outlasts_the_server_until_the_mount_has_ended_the_block_or_ha
         assert not block.spare.is_alive()
 
 
-@pytest.mark.parametrize("is_stopped", [False, True])
-def test_each_write_fails_after_the_death_of_the_mount_until_the_holder_ends(block, monkeypatch, is_stopped):
+@pytest.mark.parametrize(("is_dirty", "is_stopped"), [(False, False), (True, True)])
+def test_each_write_fails_after_the_death_of_the_mount_until_the_holder_ends(block, monkeypatch, is_dirty, is_stopped):
+    """The page is dirtied exactly once before each reply, because a second sync may wait with its lock."""
     monkeypatch.setattr(program, "LINGER_S", 60)
     block.write(2)
-    assert block.holder.recv(1) == program.DIRTY
+    assert block.dirty() if is_dirty else block.holder.recv(1) == program.DIRTY
     block.end()
     failing = threading.Thread(target=block._server.fail_until_unmount, daemon=True)
     failing.start()
-    block.holder.send(program.DIRTY)
-    for unique in (2, 4):
-        assert not select.select([block.kernel], [], [], program.REPEAT_S)[0]
-        assert failing.is_alive(), "FUSE-60"
-        order = block.holder.recv(1)
-        monkeypatch.setattr(program, "LINGER_S", 0.1 if is_stopped and unique == 4 else 60)
-        block.write(unique + 2)
+    if not is_dirty:
+        assert not select.select([block.kernel], [], [], program.REPEAT_S)[0], "FUSE-60"
+        block.holder.send(program.DIRTY)
+    assert block.reply() == (2, errno.EIO)
+    for unique in (4, 6):
+        block.write(unique)
+        while (order := block.holder.recv(1)) == program.LOOK:
+            block.holder.send(order)
+        assert not select.select([block.kernel], [], [], program.REPEAT_S)[0], "FUSE-60"
+        monkeypatch.setattr(program, "LINGER_S", 0.1 if is_stopped and unique == 6 else 60)
         block.holder.send(order)
         assert block.reply() == (unique, errno.EIO)
-    assert block.holder.recv(1) == program.DIRTY_IF_MOUNTED
+    assert block.holder.recv(1) == program.LOOK
     if not is_stopped:
         block.holder.close()
     failing.join(20)

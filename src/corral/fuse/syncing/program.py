@@ -45,7 +45,7 @@ USER: Final = (1 << 64) - 1  # With this number and a pid in place of the errno,
 REPEAT_S: Final = 0.05  # A question is repeated, because the process that has read it may have ended.
 LINGER_S: Final = 2.0  # For so long after ENDED, the server answers the writes of the unmount.
 DIRTY: Final = b"!"  # The holder dirties the page, and returns this byte.
-DIRTY_IF_MOUNTED: Final = b"?"  # It does the same, but ends if the device is not mounted any more.
+LOOK: Final = b"?"  # It returns this byte if the device is still mounted, and ends otherwise.
 LOOK_S: Final = 0.5  # After a failure the holder looks for the unmount at this interval.
 ATTACH_TRIES: Final = 100  # Other programs may take each free device first.
 
@@ -128,21 +128,33 @@ class Server:
 
     def fail_until_unmount(self) -> None:
         """Fails each write, unless the mount has ended well (FUSE-60). The end of the connection would fail only one
-        write, and each later syncfs(2) would find a clean page and succeed."""
-        while not self._ends_at and self._connection in self._readers and self._is_dirty_and_mounted():
-            self._finish(self._round + self._next, errno.EIO)
-            self._next = []
-            if select.select([self._connection], [], [], LOOK_S)[0]:
-                self._request()
+        write, and each later syncfs(2) would find a clean page and succeed.
 
-    def _is_dirty_and_mounted(self) -> bool:
-        """Returns False too if the holder does not answer in time, because no mount continues a stopped one now."""
-        answer = DIRTY  # The holder may still owe the answer of the last round.
+        The page is dirtied only once in a round. A sync that finds it dirty and being written waits with its lock, so
+        the holder would then wait for the end of that round."""
+        is_dirty = not self._round or self._is_asking
+        if self._ends_at or not (is_dirty or self._holder_answers()):
+            return
+        self._finish(self._round, errno.EIO)
+        while self._connection in self._readers and self._holder_obeys(LOOK):
+            if not self._next:
+                if select.select([self._connection], [], [], LOOK_S)[0]:
+                    self._request()
+            elif self._holder_obeys(DIRTY):
+                self._finish(self._next, errno.EIO)
+                self._next = []
+            else:
+                return
+
+    def _holder_obeys(self, order: bytes) -> bool:
         with suppress(BrokenPipeError):
-            os.write(self._to_holder, DIRTY_IF_MOUNTED)
-            while answer == DIRTY and select.select([self._from_holder], [], [], LINGER_S)[0]:
-                answer = os.read(self._from_holder, 1)
-        return answer == DIRTY_IF_MOUNTED
+            os.write(self._to_holder, order)
+        return self._holder_answers()
+
+    def _holder_answers(self) -> bool:
+        """The wait has a limit. No mount continues a stopped holder now, and after the unmount its look can wait for a
+        sync that waits for this server."""
+        return bool(select.select([self._from_holder], [], [], LINGER_S)[0] and os.read(self._from_holder, 1))
 
     def _request(self) -> None:
         try:
@@ -212,6 +224,7 @@ def serve(connection: int, channel: int, to_holder: int, from_holder: int) -> No
     os.close(from_server)
     server = Server(connection, channel, to_holder, from_holder, to_spare)
     server.run()
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)  # At a shutdown, systemd waits for all processes before it unmounts.
     server.fail_until_unmount()
     os.kill(spare, signal.SIGKILL)  # It may be stopped.
 
@@ -275,8 +288,9 @@ def hold(file: int, mountpoint: str, server: int, from_server: int, to_server: i
     os.close(1)
     os.close(file)
     with suppress(BrokenPipeError):
-        while (order := os.read(from_server, 1)) == DIRTY or (order == DIRTY_IF_MOUNTED and _awaits_unmount(device)):
-            os.pwrite(device, bytes(SIZE), 0)
+        while (order := os.read(from_server, 1)) == DIRTY or (order == LOOK and _awaits_unmount(device)):
+            if order == DIRTY:
+                os.pwrite(device, bytes(SIZE), 0)
             os.write(to_server, order)
     os.close(to_server)  # The exit writes the page, and waits for the server.
 
