@@ -48,7 +48,7 @@ ln -s ../lib/corral/bin/corrald %{buildroot}/usr/sbin/corrald
 if [ -e %{home}/pyvenv.cfg ]; then
     rm -rf %{home}/kept
     mkdir %{home}/kept
-    cp -al %{home}/lib/python3.1[1-4] %{home}/kept
+    find %{home}/lib -maxdepth 1 -name 'python3.1[1-4]' -exec cp -alt %{home}/kept {} +
 fi
 
 %post

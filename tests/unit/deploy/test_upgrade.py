@@ -22,7 +22,7 @@ from corral.base.errors import ClusterError
 from corral.deploy import trees
 from corral.deploy.adapters import switch, units
 from corral.deploy.adapters.shell import Failed
-from corral.deploy.adapters.switch import processes, system
+from corral.deploy.adapters.switch import installations, processes, system
 from corral.deploy.commands.upgrade import host as asking
 from corral.deploy.commands.upgrade import run as running
 from corral.deploy.commands.upgrade import survey
@@ -337,13 +337,16 @@ def test_an_upgrade_restarts_the_service_of_the_guests_and_waits_for_it(tree):
             tree.command(NEW, cause[:2])
 
 
-def configure_package(tree, file, arguments, *, follows_environment=True):
+def configure_package(tree, file, arguments, *, follows_environment=True, is_unpacked=True):
     """Runs the scripts that follow the unpacking of a package, and returns their output."""
     for name in ("dpkg", "systemd-sysusers", "systemd-tmpfiles"):
         (program := tree.directory / "programs" / name).unlink(missing_ok=True)
         program.symlink_to("/bin/true")
     text = (ROOT / file).read_text()
     script = "".join(re.findall(r"(?ms)^%post(?:trans)?\n(.*?)(?=^%\w)", text)) or text
+    if is_unpacked:  # A tree has an interpreter of its own.
+        (tree.prefix / "bin/python3").unlink()
+        (tree.prefix / "bin/python3").touch()
     if follows_environment:
         (tree.prefix / "kept").mkdir()
     return tree.run(f"set -- {arguments}\n" + re.sub(r"/usr/lib/corral|%\{home\}", str(tree.prefix), script))
@@ -364,6 +367,23 @@ def test_a_package_starts_no_service_beside_the_file_of_a_virtual_environment(tr
     (tree.directory / "programs/systemctl").write_text(f'#!/bin/sh\ncase "$*" in try-restart*) ls {tree.prefix};; esac')
     assert "pyvenv.cfg" not in configure_package(tree, file, arguments)
     assert not (tree.prefix / "pyvenv.cfg").exists()
+
+
+def test_dpkg_configures_an_interrupted_upgrade_without_harm_to_the_restored_version(tree):
+    configure_package(tree, "debian/corral.postinst", "configure 1", is_unpacked=False)
+    assert (tree.prefix / "pyvenv.cfg").exists()
+
+
+def test_an_environment_keeps_its_library_beside_that_of_a_tree_at_a_second_return(tmp_path):
+    """The Debian package of 0.5.0 has a relative link to its interpreter."""
+    for name in ("tree/lib/python3.15", "copy/lib/python3.15", "copy/lib/python3.11"):
+        (package := tmp_path / name / "site-packages/corral").mkdir(parents=True)
+        (package / "__init__.py").touch()
+    (tmp_path / "copy/bin").mkdir()
+    (tmp_path / "copy/bin/python3").symlink_to("../../../bin/python3")
+    (tmp_path / "copy/pyvenv.cfg").write_text("home = /usr/bin\nversion = 3.11.2\n")
+    installations.keep_paths(tmp_path / "tree", tmp_path / "copy")
+    assert (package / "__init__.py").exists()
 
 
 @pytest.mark.parametrize(("file", "arguments"), [("debian/corral.postinst", "configure 1"), ("rpm/corral.spec", "2")])

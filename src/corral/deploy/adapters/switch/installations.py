@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 from pathlib import Path
 
@@ -44,8 +45,11 @@ def paths_in(place: Path, beginning: str) -> list[Path]:
 
 
 def libraries_in(prefix: Path) -> list[Path]:
-    """Returns the directories of Python's libraries. That of the interpreter of the installation comes first."""
-    own = os.path.basename(os.path.realpath(prefix / "bin/python3"))
+    """Returns the directories of Python's libraries. That of the interpreter of the installation comes first.
+
+    The link to the interpreter of a virtual environment may be relative, so it leads nowhere in a copy."""
+    named = re.search(r"(?m)^version\w* = (3\.\d+)", read(prefix / "pyvenv.cfg").decode(errors="replace"))
+    own = f"python{named[1]}" if named else os.path.basename(os.path.realpath(prefix / "bin/python3"))
     found = [each for each in paths_in(prefix / "lib", "python3.") if not os.path.islink(each)]
     return sorted(found, key=lambda each: (each.name == own, len(each.name), each.name), reverse=True)
 

@@ -427,7 +427,7 @@ class Worker:
 
     def restart_command(self) -> list[str]:
         prefix = self.former if self.has_way_back else self.prefix
-        python = [] if exists(prefix / "tree.json") else [f"{prefix}/bin/python3"]  # pip's scripts name the prefix.
+        python = [f"{prefix}/bin/python3"] if exists(prefix / "pyvenv.cfg") else []  # pip's scripts name the prefix.
         return [*python, f"{prefix}/bin/corral", "node", "restart", f"--timeout={self.order.seconds}"]
 
     def restart(self) -> None:
