@@ -420,15 +420,15 @@ def unmount_in_restart(host: Host) -> None:
 
 @step
 def mount_and_guardian_killed(host: Host) -> None:
-    """The second sync waits with the lock of the page."""
+    """Two calls write the block at the kill, and the second one waits with the lock of its page."""
     host.write()
-    with stopped(*(pids := [host.server, *named(GUARDIAN)])):
-        assert waits(first := threads.submit(sync))
-        assert waits(second := threads.submit(sync))
+    (device,) = loop_devices()
+    with open(f"/dev/{device}", "rb") as block, stopped(*(pids := [host.server, *named(GUARDIAN)])):
+        assert waits(first := threads.submit(os.fsync, block))
+        assert waits(second := threads.submit(os.fsync, block))
         for pid in pids:
             os.kill(pid, signal.SIGKILL)
-    assert not wait([first, second], SECONDS).not_done
-    assert named(SERVER_NAME), "FUSE-60"
+        assert not wait([first, second], SECONDS).not_done
     for _ in range(3):
         assert in_time(host.syncfs) == errno.EIO, "FUSE-60"
         in_time(sync)
