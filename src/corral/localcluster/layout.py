@@ -40,14 +40,18 @@ from corral.config.schema import (
     load,
     require_installed,
 )
-from corral.config.text import write
-from corral.deploy.firststate import first_states
 from corral.localcluster.underlay import KINDS, Underlay
 from corral.mount import processes
 from corral.real.installation import local_nodes_in
 from corral.real.paths import exists
 from corral.real.proc import procfs
 from corral.real.proc.process import machine_id
+lazy from corral.config.edits import assigned
+lazy from corral.config.text import write
+lazy from corral.deploy import authority
+lazy from corral.deploy.agents import check_here
+lazy from corral.deploy.changing import check_proposal
+lazy from corral.deploy.firststate import first_states
 
 # Below Linux's ephemeral ports, so that the kernel does not give one to another program.
 PORTS: Final = range(20000, 30000)
@@ -231,10 +235,6 @@ def make(
         )
 
     def configure() -> ClusterConfig:
-        from corral.config.edits import assigned  # Only a new cluster needs these.
-        from corral.deploy.agents import check_here
-        from corral.deploy.changing import check_proposal
-
         ids = range(1, nodes + 1)
         taken: set[int] = set()
         config = ClusterConfig(
@@ -269,8 +269,6 @@ def make(
 
 def _fill(layout: Layout, config: ClusterConfig) -> ClusterConfig:
     """Creates all files of a new cluster, or none, because half a cluster would prevent the next attempt."""
-    from corral.deploy import authority  # it loads a large library, which no other command for a cluster needs
-
     entries = config.nodes
     temporary = layout.config.with_suffix(".new")
     try:

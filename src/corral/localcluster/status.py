@@ -16,8 +16,9 @@ from corral.ipc.answers import NO_ANSWER, NO_LINK, NodeState, plain
 from corral.ipc.condition import MountCondition, MountState
 from corral.localcluster.layout import Layout
 from corral.localcluster.mounts import Mounts
-from corral.monitor.health import unreachable, verdict_of
+from corral.monitor.health import verdict_of
 from corral.monitor.ownmounts import waiting_for
+from corral.monitor.silent import unreachable
 from corral.monitor.snapshot import NotKnown, Snapshot, snapshot_at
 from corral.monitor.status import describe_waits, mounts_in, remedy_for
 

@@ -11,17 +11,14 @@ from msgspec.structs import replace
 from corral.api.cman import LOCKSPACE_PREFIX
 from corral.base import causes
 from corral.base.capabilities import TOO_OLD
-from corral.base.errors import AccessDenied, NoAnswer
 from corral.base.ids import NO_VIEW, NodeId
 from corral.base.time import SECOND
 from corral.base.view import QuorumRecord
-from corral.config.names import NodeNames
 from corral.guests import NAME as GUESTS
 from corral.ipc.answers import NO_ANSWER, NO_LINK, ConfiguredNode, MembershipState, NodeState
 from corral.ipc.condition import (
     Absence,
     FileState,
-    Installation,
     KnownDatastore,
     MountCondition,
     MountState,
@@ -37,15 +34,12 @@ from corral.monitor.hostchecks import Failed, bundled_openssl, check_hosts
 from corral.monitor.linkchecks import check_links
 from corral.monitor.losses import ChangesLost
 from corral.monitor.notices import check_notices
-from corral.monitor.ownmounts import waiting_for
 from corral.monitor.remedies import failed_connections, is_cut_off, removal_of
 from corral.monitor.scrubs import last_scrubs
 from corral.monitor.snapshot import NotKnown, Snapshot
 from corral.monitor.steps import Site
 from corral.monitor.trims import last_trims
 from corral.monitor.verdict import CheckCode, Health, HealthCheck, Verdict
-from corral.real import endnote
-from corral.real.installation import has_filesystem, local_node_of
 from corral.snapshots import holding_on
 
 FULL_PERCENT: Final = 99
@@ -107,40 +101,11 @@ def verdict_of(snapshot: Snapshot, thresholds: Thresholds = DEFAULTS) -> Verdict
     sentences = tuple(last.note(site) for _, last in scrubs)
     of_trims = tuple(last.note(site) for _, last in trims)
     maintenance, losses = tuple(_maintenance(snapshot, site)), tuple(_losses(snapshot, site))
-    verdict = replace(_verdict(failed, site), libraries=tuple(bundled_openssl(site, installations)))
+    verdict = replace(verdict_from(failed, site), libraries=tuple(bundled_openssl(site, installations)))
     return replace(verdict, maintenance=maintenance, scrubs=sentences, losses=losses, trims=of_trims)
 
 
-def unreachable(socket: str, error: str | Exception, local_cluster: str = "") -> Verdict:
-    """The verdict when no snapshot could be taken. `local_cluster`: the directory of `corral up`; by default that of
-    the socket, if it has one. No corrald tells the facts, so this function alone looks at files,
-    and at the guardians of waiting mounts."""
-    site = _silent_site(socket, local_cluster)
-    errors = (error, error.__cause__) if isinstance(error, Exception) else ()
-    denied = any(isinstance(each, AccessDenied | PermissionError) for each in errors)
-    silent = any(isinstance(each, NoAnswer) for each in errors)
-    finding = findings.CorraldUnreachable(socket, str(error), denied, silent, "" if denied else endnote.read(socket))
-    waiting = [each for node, mount in waiting_for(socket, local_cluster) for each in _mount(node, mount)]
-    return _verdict([(CheckCode.CORRALD_UNREACHABLE, CLUSTER, finding), *waiting], site)
-
-
-def waiting_lines(socket: str) -> list[str]:
-    """Returns the cause and the next step of each mount that waits for a corrald which does not answer."""
-    failed = [each for node, mount in waiting_for(socket) for each in _mount(node, mount)]
-    checks = _verdict(failed, _silent_site(socket, "")).checks
-    return [line for check in checks for line in (check.cause, f"what to do: {check.next_step}")]
-
-
-def _silent_site(socket: str, local_cluster: str) -> Site:
-    if not local_cluster and (node := local_node_of(socket)):
-        local_cluster = str(node.cluster)
-    return Site(
-        NodeNames(()), CLUSTER, {CLUSTER: Installation(socket=socket)}, local_cluster,
-        local_filesystem=bool(local_cluster) and has_filesystem(local_cluster), answers=False,
-    )  # fmt: skip
-
-
-def _verdict(failed: Iterable[tuple[CheckCode, NodeId, HealthFinding]], site: Site) -> Verdict:
+def verdict_from(failed: Iterable[tuple[CheckCode, NodeId, HealthFinding]], site: Site) -> Verdict:
     checks = []
     for code, node, finding in sorted(failed, key=lambda each: (list(CheckCode).index(each[0]), each[1])):
         step = finding.next_step(site, node)
@@ -461,12 +426,14 @@ def _mounts(
             continue  # This node has not got the newest configuration yet.
         needs_none = _only_votes(state) or (role is not None and (role.standby or role.witness))
         if not (needs_none and _waits_for_resume(mount)):
-            yield from _mount(node, mount, datastore.name if datastore else "", node_waits=not state.membership.active)
+            yield from check_mount(
+                node, mount, datastore.name if datastore else "", node_waits=not state.membership.active
+            )
         if mount.lost_changes is not None and state.condition.now < mount.lost_changes.at + DAY:
             yield CheckCode.CHANGES_LOST, node, ChangesLost(mount)
 
 
-def _mount(node: NodeId, mount: MountCondition, datastore: str = "", *, node_waits: bool = False) -> Failed:
+def check_mount(node: NodeId, mount: MountCondition, datastore: str = "", *, node_waits: bool = False) -> Failed:
     if mount.state in findings.MOUNT_CODES:
         yield findings.MOUNT_CODES[mount.state], node, findings.MountFault(mount, node_waits, datastore)
     elif mount.waiting is not None:

@@ -5,7 +5,8 @@ from typing import Final, NamedTuple
 
 from corral.asking import Corrald, silence
 from corral.base.errors import ClusterError
-from corral.monitor.health import unreachable, verdict_of
+from corral.monitor.health import verdict_of
+from corral.monitor.silent import unreachable
 from corral.monitor.snapshot import Snapshot, take_snapshot
 from corral.monitor.verdict import Verdict
 

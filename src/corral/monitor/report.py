@@ -33,8 +33,9 @@ from corral.ipc.waits import WAITS
 from corral.monitor.explain.choice import Target
 from corral.monitor.explain.gathering import Gathering, ask_cluster
 from corral.monitor.explain.sentences import Report
-from corral.monitor.health import unreachable, verdict_of
+from corral.monitor.health import verdict_of
 from corral.monitor.ownmounts import mounts_of
+from corral.monitor.silent import unreachable
 from corral.monitor.snapshot import OWN_LIMIT_S, NotKnown, ask_nodes, take_snapshot
 from corral.monitor.verdict import Verdict
 

@@ -8,9 +8,9 @@ from typing import Any
 
 import uvloop
 
-from corral.real.pki.identity import NodeCertificate
 from corral.real.pulse import Pulse
 from corral.real.world import RealWorld
+lazy from corral.real.pki.identity import NodeCertificate
 
 log = logging.getLogger("corral.real")
 

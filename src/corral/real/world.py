@@ -23,12 +23,12 @@ from corral.real.disk.opendisks import OpenDisks
 from corral.real.net.local import RealLocal
 from corral.real.net.network import RealNetwork
 from corral.real.page import map_page
-from corral.real.pki.identity import NodeCertificate
 from corral.real.proc.process import RealProcesses
 from corral.real.pulse import Pulse
 from corral.real.store import RealStore, store_path
 from corral.real.turn import Turn
 from corral.real.workers import Workers
+lazy from corral.real.pki.identity import NodeCertificate
 
 STATUS_FATAL: Final = 70  # exit status after a bug in corral (EX_SOFTWARE)
 STRETCH_SECONDS: Final = 1.0  # the longest time for which a timer relies on the monotonic clock

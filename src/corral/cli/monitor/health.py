@@ -16,9 +16,10 @@ from corral.cli.target import (
     pass_target,
 )
 from corral.localcluster.layout import Layout
-from corral.monitor.health import DEFAULTS, Thresholds, unreachable, verdict_of
+from corral.monitor.health import DEFAULTS, Thresholds, verdict_of
 from corral.monitor.snapshot import Snapshot, snapshot_at
 from corral.monitor.verdict import Health
+lazy from corral.monitor.silent import unreachable
 
 
 class Plugin(click.Command):

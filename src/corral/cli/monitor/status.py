@@ -20,13 +20,14 @@ from corral.cli.target import (
 )
 from corral.ipc.answers import NodeState, plain
 from corral.ipc.condition import MountCondition, MountState, lock_manager_in
-from corral.monitor.health import verdict_of, waiting_lines
+from corral.monitor.health import verdict_of
 from corral.monitor.snapshot import NotKnown, Snapshot, snapshot_at
 from corral.monitor.status import describe_waits, mounts_in, remedy_for, wait_lines
 from corral.monitor.top.text import size
 from corral.real.installation import LocalNode
 lazy from corral.cli.setup.local import existing
 lazy from corral.localcluster.status import LocalStatus
+lazy from corral.monitor.silent import waiting_lines
 
 Mounted = dict[NodeId, tuple[MountCondition, ...] | None]
 

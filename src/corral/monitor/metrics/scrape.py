@@ -16,8 +16,9 @@ from corral.ipc import answers
 from corral.ipc.answers import MountUses, ParticipantFigures
 from corral.ipc.condition import MountState
 from corral.monitor.datastores import ask_inventories
-from corral.monitor.health import unreachable, verdict_of
+from corral.monitor.health import verdict_of
 from corral.monitor.ownmounts import mounts_of
+from corral.monitor.silent import unreachable
 from corral.monitor.snapshot import LIMIT_S, NotKnown, Snapshot, ask_nodes, take_snapshot
 from corral.monitor.verdict import Verdict
 

@@ -18,20 +18,20 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, final
 
-from corral.api.transport import Listening
 from corral.base.causes import HANDSHAKE_STALLS
 from corral.base.ids import NodeId
 from corral.base.time import Instant
 from corral.base.world import DEFAULT_TRANSPORT, Connection, ConnectionHandler, DatagramSocket, Listener
 from corral.real.net.bounded_log import BoundedLog
 from corral.real.net.counters import Counters
-from corral.real.net.datagrams import RealDatagrams
 from corral.real.net.stream import GREETING, Fatal, MessageStream
 from corral.real.net.streams import Streams
 from corral.real.net.tls import connect_tls, first_byte
-from corral.real.net.transports.chosen import ChosenTransport, TransportFault, connected
-from corral.real.pki.identity import NodeCertificate, names_of
 from corral.real.turn import Turn
+lazy from corral.api.transport import Listening
+lazy from corral.real.net.datagrams import RealDatagrams
+lazy from corral.real.net.transports.chosen import ChosenTransport, TransportFault, connected
+lazy from corral.real.pki.identity import NodeCertificate, names_of
 
 HANDSHAKE_SECONDS: Final = 5.0  # connect included
 REVIEW_SECONDS: Final = 1.0
