@@ -84,7 +84,7 @@ test-clones: $(STAMP)  ## two hosts clone the growing image of a guest, on this 
 
 # These tests wait for more than half of their time, so two at once would leave a processor idle.
 test-clusters: $(STAMP)  ## the slow tests with real processes: rolling upgrades, partitions, the demo, other clusters, ssh, Chromium, Prometheus, fsspec, tooz
-	$(PYTEST) -n 3 --dist loadfile --no-loadscope-reorder -m slow $(PROCESSES)
+	$(PYTEST) -n 3 --dist loadfile --no-loadscope-reorder --compiled-programs -m slow $(PROCESSES)
 
 test-year: $(STAMP)  ## all features at once under two troubles at a time, judged by a model (root): MINUTES=60 [SEED=n]
 	$(BIN)/python -m tests.year --minutes $(MINUTES) $(if $(filter-out file,$(origin SEED)),--seed $(SEED))

@@ -3,14 +3,13 @@
 `--short-nodes` and `--short-engines` in the place of the arguments select the tests that use the compiled modules most:
 those that depend on real time, and those that only compute.
 
-The wheel is unpacked in a temporary directory, and the tests are run with that before this repository's
-sources. Tests that patch the inside of an engine are skipped: compiled code cannot be changed.
+The tests import the installed wheel instead of this repository's sources. Tests that patch the inside of an engine are
+skipped, because compiled code cannot be changed.
 """
 
 import os
 import subprocess
 import sys
-import tempfile
 from pathlib import Path
 
 import corral_build
@@ -27,30 +26,22 @@ SHORT_ENGINES = ("-n", "2", "--timeout", "3600", *SHORT, *onwheel.ENGINES)  # Th
 RUNS = {(): (SIDE_BY_SIDE, BY_FILE), ("--short-nodes",): (SHORT_NODES,), ("--short-engines",): (SHORT_ENGINES,)}
 
 
-def build(directory: Path) -> Path:
-    """The wheel of these sources, unpacked."""
-    pip = [sys.executable, "-m", "pip", "--quiet", "--disable-pip-version-check"]
-    unpacked = directory / "site"
-    subprocess.run([*pip, "install", "--no-deps", "--target", str(unpacked), str(builds.wheel())], check=True)
-    return unpacked
-
-
 def main() -> None:
     if not corral_build.may_compile():
         raise SystemExit("the engines cannot be compiled here: see the line above")
-    with tempfile.TemporaryDirectory(prefix="corral-compiled-") as directory:
-        environment = os.environ | {"PYTHONPATH": str(build(Path(directory)))}
-        said = "import corral.fuse.direct._transfers, corral.fuse.direct._threads; "
-        said += "print(corral.compiled(), corral.__file__)"
-        found = subprocess.check_output([sys.executable, "-c", said], env=environment, text=True).strip()
-        if found != f"True {directory}/site/corral/__init__.py":
-            raise SystemExit(f"that is not the compiled wheel: {found}")
-        print(f"engines compiled: {found.removeprefix('True ')}", flush=True)
-        pytest = [sys.executable, "-m", "pytest", "--durations", "10", "-p", "no:cacheprovider"]
-        given = tuple(sys.argv[1:])
-        runs = RUNS.get(given, (given,))
-        statuses = [subprocess.run([*pytest, *chosen], env=environment, cwd=ROOT).returncode for chosen in runs]
-        raise SystemExit(any(statuses))
+    site = builds.installed_wheel()
+    environment = os.environ | {"PYTHONPATH": str(site)}
+    said = "import corral.fuse.direct._transfers, corral.fuse.direct._threads; "
+    said += "print(corral.compiled(), corral.__file__)"
+    found = subprocess.check_output([sys.executable, "-c", said], env=environment, text=True).strip()
+    if found != f"True {site}/corral/__init__.py":
+        raise SystemExit(f"that is not the compiled wheel: {found}")
+    print(f"engines compiled: {found.removeprefix('True ')}", flush=True)
+    pytest = [sys.executable, "-m", "pytest", "--durations", "10", "-p", "no:cacheprovider"]
+    given = tuple(sys.argv[1:])
+    runs = RUNS.get(given, (given,))
+    statuses = [subprocess.run([*pytest, *chosen], env=environment, cwd=ROOT).returncode for chosen in runs]
+    raise SystemExit(any(statuses))
 
 
 if __name__ == "__main__":

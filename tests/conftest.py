@@ -15,7 +15,7 @@ from hypothesis import settings
 import corral
 from corral.fuse.mounting import why_not_here
 from corral.testing import Lacking
-from tests.support import onwheel
+from tests.support import builds, onwheel
 from tests.support.durations import Durations
 from tests.support.places import PROCESSES
 from tests.support.real import forked, mountns, netns
@@ -60,6 +60,10 @@ LONGEST = [
 ]
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--compiled-programs", action="store_true", help="the programs that tests start use the wheel")
+
+
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "plant: plants a bug that one test must catch; `make plants` runs it")
     config.addinivalue_line("markers", "wheel: is slow, and `make test-wheel` runs it; it is set automatically")
@@ -70,7 +74,9 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 @pytest.fixture(scope="session", autouse=True)
-def own_mount_namespace() -> None:
+def surroundings_of_programs(pytestconfig: pytest.Config) -> None:
+    if pytestconfig.option.compiled_programs:
+        os.environ["PYTHONPATH"] = str(builds.installed_wheel())
     mountns.enter_own()
     forked.enable()
 

@@ -100,6 +100,16 @@ def wheel(*, pure: bool = False) -> Path:
     return _built("pure" if pure else "compiled", sources, build, ".whl")
 
 
+def installed_wheel() -> Path:
+    """Returns a directory for PYTHONPATH, which has the package of `wheel` and its bytecode."""
+
+    def install(directory: str) -> None:
+        pip = [sys.executable, "-m", "pip", "--quiet", "--disable-pip-version-check"]
+        subprocess.run([*pip, "install", "--no-deps", "--target", f"{directory}/site", wheel()], check=True)
+
+    return _built("installed", _files(*WHEEL_SOURCES), install, "site", str(wants_pure()))
+
+
 def tree(*, pure: bool = False) -> Path:
     """Returns the file of a tree. A compiled one gets the engines of `wheel`, so nothing is compiled twice."""
     pure = pure or wants_pure()
@@ -219,7 +229,8 @@ def released_debian(commit: str) -> Path:
 
 def for_operator(directory: Path, *, pure: bool = False) -> list[str]:
     """Returns the variables with which a command of an operator finds `tree` in its cache, which is made in that
-    directory. The network of an operator does not reach the package index, which a build needs."""
+    directory. The network of an operator does not reach the package index, which a build needs. The command runs from
+    the sources, because the tree is named by their digest."""
     file = tree(pure=pure)
     with tarfile.open(file) as archive:  # `manifest_of` would read the whole file.
         manifest = next(archive.extractfile(each) for each in archive if each.name.endswith("tree.json"))
@@ -227,7 +238,7 @@ def for_operator(directory: Path, *, pure: bool = False) -> list[str]:
     if not place.exists():
         place.mkdir(parents=True)
         (place / file.name).symlink_to(file)
-    return [f"XDG_CACHE_HOME={directory}/cache", f"CORRAL_PURE={int(pure or wants_pure())}"]
+    return [f"XDG_CACHE_HOME={directory}/cache", f"CORRAL_PURE={int(pure or wants_pure())}", "PYTHONPATH="]
 
 
 def debian_files(*packages: str) -> Path:
@@ -271,4 +282,4 @@ def debian() -> Path:
 
 
 if __name__ == "__main__":
-    print(wheel(), wheel(pure=True), tree(), *([debian()] if can_build_debian() else []), sep="\n")
+    print(installed_wheel(), wheel(pure=True), tree(), *([debian()] if can_build_debian() else []), sep="\n")

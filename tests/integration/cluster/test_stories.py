@@ -19,7 +19,8 @@ import pytest
 
 import corral
 from corral.base.errors import ClusterError
-from corral.monitor.health import unreachable, verdict_of
+from corral.monitor.health import verdict_of
+from corral.monitor.silent import unreachable
 from corral.monitor.snapshot import snapshot_at
 from corral.monitor.verdict import Verdict
 from corral.real import reserve
@@ -151,7 +152,7 @@ def test_a_mount_that_meets_a_bug_ends_at_once_and_the_others_go_on(
     mounted.cluster.kill(3, only="mount")
     (tmp_path / "sitecustomize.py").write_text(PLANTED)
     with monkeypatch.context() as patch:
-        patch.setenv("PYTHONPATH", f"{tmp_path}:{os.environ.get('PYTHONPATH', '')}")
+        patch.setenv("PYTHONPATH", str(tmp_path))  # The mount then runs from the sources.
         mounted.mount_again(3)
     with mounted.work(rest=REST) as work:
         busy = os.open(mounted.mount(3) / "unlucky", os.O_RDWR | os.O_CREAT)
@@ -176,7 +177,7 @@ def test_the_log_of_a_mount_shows_a_bug_in_a_request(
     mounted.cluster.kill(3, only="mount")
     (tmp_path / "sitecustomize.py").write_text(PLANTED.replace("_collect", "touch"))
     with monkeypatch.context() as patch:
-        patch.setenv("PYTHONPATH", f"{tmp_path}:{os.environ.get('PYTHONPATH', '')}")
+        patch.setenv("PYTHONPATH", str(tmp_path))  # The mount then runs from the sources.
         mounted.mount_again(3)
     with pytest.raises(OSError, match=r"Input/output error|not connected|connection abort"):
         (mounted.mount(3) / "logged").write_bytes(b"x" * 10_000)

@@ -52,7 +52,7 @@ def test_no_flush_is_lost_and_no_sector_is_foreign(site):
 def test_plant_a_remap_is_committed_without_a_flush(site, tmp_path, monkeypatch):
     """This test of GFS-141 comes last, because the mounts keep the bug."""
     (tmp_path / "sitecustomize.py").write_text(PLANTING)
-    monkeypatch.setenv("PYTHONPATH", f"{tmp_path}{os.pathsep}{ROOT_DIRECTORY}", prepend=os.pathsep)
+    monkeypatch.setenv("PYTHONPATH", f"{tmp_path}{os.pathsep}{ROOT_DIRECTORY}")  # The mounts run from the sources.
     for node in NODES:
         site.cluster.mounts.unmount(node)
         site.cluster.mounts.mount(node)

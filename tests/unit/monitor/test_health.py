@@ -57,8 +57,9 @@ from corral.ipc.votes import VoteState
 from corral.localcluster.cluster import LocalCluster
 from corral.localcluster.layout import Layout, make
 from corral.monitor import metrics
-from corral.monitor.health import Thresholds, unreachable, verdict_of
+from corral.monitor.health import Thresholds, verdict_of
 from corral.monitor.metrics.health import health_families
+from corral.monitor.silent import unreachable
 from corral.monitor.snapshot import NotKnown
 from corral.monitor.status import remedy_for
 from corral.monitor.verdict import CheckCode, Health, Verdict

@@ -38,12 +38,13 @@ from corral.ipc.answers import (
 )
 from corral.ipc.condition import KeptStatus, MountState, PendingDeletions
 from corral.ipc.disks import MountDisk
-from corral.monitor.health import unreachable, verdict_of
+from corral.monitor.health import verdict_of
 from corral.monitor.metrics import serving
 from corral.monitor.metrics.families import LABELS_MAX, families
 from corral.monitor.metrics.images import add_guests
 from corral.monitor.metrics.samples import Families
 from corral.monitor.metrics.scrape import Scrape
+from corral.monitor.silent import unreachable
 from corral.monitor.snapshot import NotKnown, Snapshot
 from corral.snapshots.replicas.results import Replica
 from tests.support.verdicts import MOUNT, NOW, snapshot_of, state_of

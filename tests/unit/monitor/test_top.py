@@ -13,8 +13,9 @@ from corral.base.time import SECOND
 from corral.ipc.answers import NO_ANSWER, ServiceGroupState
 from corral.ipc.condition import MountState
 from corral.monitor.activity import Activity, Work, activity_of, compare
-from corral.monitor.health import unreachable, verdict_of
+from corral.monitor.health import verdict_of
 from corral.monitor.sampling import Sample
+from corral.monitor.silent import unreachable
 from corral.monitor.snapshot import NotKnown, Snapshot
 from corral.monitor.top import text
 from corral.monitor.top.screen import Choices, columns_for, draw, plain

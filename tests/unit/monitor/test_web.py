@@ -30,9 +30,10 @@ from corral.ipc.answers import (
 )
 from corral.ipc.condition import MountState, PendingDeletions
 from corral.localcluster.layout import free_port
-from corral.monitor.health import unreachable, verdict_of
+from corral.monitor.health import verdict_of
 from corral.monitor.observing import Observation
 from corral.monitor.sampling import Sampler
+from corral.monitor.silent import unreachable
 from corral.monitor.snapshot import NotKnown, Snapshot
 from corral.monitor.web import access, board, parts, serving
 from corral.monitor.web.board import BROWSERS_MAX, Board
