@@ -11,13 +11,14 @@ import msgspec
 
 import corral
 from corral.guests.adapters.hypervisor import JOB_S
-from corral.guests.adapters.placing import new_order
+from corral.guests.adapters.placing import new_order as new_order
 from corral.guests.adapters.store import names_at
 from corral.guests.pure import verbs
 from corral.guests.pure.census import CENSUS, decode_census
 from corral.guests.pure.records import NAME, PRIORITY_MAX, Host, MoveOrder, Schedule, floor_refusal
 from corral.guests.pure.status import ACTIVE, NO_SERVICE, GuestStatus, Overview, doubt_about, is_reported, overview
 from corral.guests.pure.verbs import REMOVE_COPY, Reply, Request
+from corral.guests.pure.verbs import RestoreOrder as RestoreOrder
 from corral.snapshots.manifest import Manifest
 from corral.snapshots.replicas.results import Replica
 from corral.snapshots.restore_plan import Adoption, Plan
@@ -32,21 +33,6 @@ ATTEMPTS: Final = 3  # `start` stops waiting after so many failed starts.
 AGAIN_S: Final = 5  # A guest that still boots ignores the request to shut down, so that is repeated.
 SILENT: Final = "its service corral-guests does not report"
 NO_AUTOSTART: Final = "its autostart is off; if it should start at a boot, run `virsh autostart` on its host"
-
-
-class Wish(NamedTuple):
-    """The options of `corral snapshot restore`. `uuid` is that of a guest that has no record, and otherwise "".
-    `point` is the manifest of the point that takes the place of a `snapshot`."""
-
-    snapshot: str
-    disks: tuple[str, ...] = ()
-    discards: bool = False
-    is_dry: bool = False
-    force: bool = False
-    new: str = ""
-    uuid: str = ""
-    point: Manifest | None = None
-    is_trusted: bool = False
 
 
 class Proposal(NamedTuple):
@@ -337,26 +323,29 @@ class Operations:
         """Returns whether a guest with this name is protected, as far as the statuses show."""
         return any(each.name == name for each in (await self._overview()).guests)
 
-    async def propose_restore(self, name: str, wish: Wish) -> Proposal:
-        """Plans the restore of a guest, and changes nothing."""
+    async def propose_restore(
+        self, name: str, order: RestoreOrder, *, uuid: str = "", is_dry: bool = False, force: bool = False,
+        point: Manifest | None = None, is_trusted: bool = False,
+    ) -> Proposal:  # fmt: skip
+        """Plans the restore of a guest, and changes nothing. `uuid` is that of a guest that has no record. `point` is
+        the manifest of the point that takes the place of the order's snapshot."""
         hosts = {node: each.host for node, each in (await self._overview()).hosts.items()}
         able = sorted((it for it in hosts if hosts[it].has_records), key=lambda it: (hosts[it].is_away, it))
-        node = able[0] if wish.uuid and able else (await self._find(name))[1]
-        if wish.new:
-            await self._require_free(wish.new)
-        order, name = new_order(wish.snapshot, new=wish.new), wish.uuid or name
-        order = msgspec.structs.replace(order, disks=wish.disks, discards=wish.discards, is_deleted=bool(wish.uuid))
-        request: Request = verbs.Preview(name, order=order, is_dry=wish.is_dry)
-        if wish.point is not None:
-            point = _reduced(wish.point)
-            request = verbs.Offer(name, order=order, point=point, is_dry=wish.is_dry, is_trusted=wish.is_trusted)
+        node = able[0] if uuid and able else (await self._find(name))[1]
+        if order.new:
+            await self._require_free(order.new)
+        order, name = msgspec.structs.replace(order, is_deleted=bool(uuid)), uuid or name
+        request: Request = verbs.Preview(name, order=order, is_dry=is_dry)
+        if point is not None:
+            point = _reduced(point)
+            request = verbs.Offer(name, order=order, point=point, is_dry=is_dry, is_trusted=is_trusted)
         reply = await self._ask_in_turn(node, request)
         if reply.adoption is not None:
             order = msgspec.structs.replace(order, snapshot=reply.adoption.manifest.id)
         assert reply.plan is not None
-        made = reply.lines[0] if wish.uuid or wish.new else ""
-        if wish.uuid and not wish.new:
-            await self._require_undefined(wish.uuid, force=wish.force or wish.is_dry)
+        made = reply.lines[0] if uuid or order.new else ""
+        if uuid and not order.new:
+            await self._require_undefined(uuid, force=force or is_dry)
             await self._require_free(made)
         rollback = verbs.Rollback(name, order=order, confirmed=reply.plan.replaced)
         return Proposal(node, rollback, reply.plan, made, reply.adoption)

@@ -9,9 +9,9 @@ and uses only the public API. `corral.guests` is built on its modules. Other pac
                `manifest`, `retention` and `holdings` describe snapshots, and `restore_plan` a restore
     files      `subject` keeps snapshots, `draft` makes one, and `directories` does so for a directory;
                `names` finds a guest, and `space` counts what snapshots hold
-    restores   `restoring` replaces the files, and `directory_restore` drives it for a directory; `restore_notes`
-               records how far it has come; `room` handles a lack of space, and `aside` then keeps the replaced files;
-               `history` sends a guest back in time
+    restores   `restore_procedure` has the order of the steps, and `directory_restore` runs it for a directory;
+               `restoring` replaces the files, `aside` keeps the replaced ones, and `room` handles a lack of space;
+               `restore_notes` records the phase, `restore_phases` has the next step, and `history` sends a guest back
     tools      `chains`, `durable`, `owners`, `paths`, `qcow2` and `sparse` handle single files
     replicas   sends snapshots to other machines, and receives them there; it has its own terms
 """

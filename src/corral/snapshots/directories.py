@@ -12,11 +12,12 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from corral import ClusterError
-from corral.snapshots import aside, restore_notes, restoring, retention
+from corral.snapshots import restore_notes, restoring, retention
 from corral.snapshots.draft import FILES_MAX, Draft, Source
 from corral.snapshots.manifest import Manifest
-from corral.snapshots.paths import all_below, exists, is_dir, is_file
-from corral.snapshots.restore_notes import Exchange, Outcome
+from corral.snapshots.paths import exists, is_dir
+from corral.snapshots.restore_notes import HIDDEN, Outcome
+from corral.snapshots.restore_phases import NEXT, Next
 from corral.snapshots.subject import GUEST, MIXED, OF_CORRAL, Subject
 
 COMMAND_S: Final = 300
@@ -26,6 +27,7 @@ POLL_S: Final = 0.005  # A guest may stand still meanwhile.
 OMITTED_MAX: Final = 20  # A manifest names so many entries that it leaves out, and counts the others.
 SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 WHOLE: Final = ("undone", "done")
+STATES: Final[dict[Next, Outcome | None]] = {Next.NOTHING: None, Next.DROP: "undone", Next.CLOSE: "done"}
 
 
 def subject_of(path: str, mounts: Mapping[str, str]) -> Subject:
@@ -66,7 +68,7 @@ def inventory_of(subject: Subject) -> Inventory:
             kind = "empty directory" * bool(path and not names)
         elif not stat.S_ISREG(status.st_mode):
             kind = "link" if stat.S_ISLNK(status.st_mode) else "special file"
-        elif not os.path.basename(path).startswith(restoring.HIDDEN):
+        elif not os.path.basename(path).startswith(HIDDEN):
             sources.append(Source(path, datastore))
         if len(sources) > FILES_MAX:
             raise ClusterError(f"it has more than {FILES_MAX} files; name the directory of one guest")
@@ -166,21 +168,7 @@ def _state_of_files(subject: Subject) -> Outcome | None:
     """Returns the state in which an interrupted restore has left the files, or None if there is no such restore."""
     if restore_notes.is_mixed(subject):
         return "mixed"
-    try:
-        note = restore_notes.pending(subject)
-    except restore_notes.Unfinishable:
-        return "mixed"
-    except FileNotFoundError:  # Another command has just ended it.
-        return None
-    if note is None:
-        return None
-    concluded = {mark[3] for mark in subject.restore_marks().values() if mark[2] == note.id}
-    if "done" in concluded or (replaced := restoring.has_replaced(subject, note)) == {True}:
-        return "done"
-    if isinstance(note, Exchange):
-        has_left = replaced or any(is_file(it) for top in aside.directories_of(subject) for it in all_below(top))
-        return "mixed" if has_left else "undone"
-    return "undone" if "undone" in concluded or replaced <= {False} else "mixed"
+    return STATES.get(NEXT[restore_notes.progress(subject).phase].late, "mixed")
 
 
 def left_as(subject: Subject) -> Outcome | None:

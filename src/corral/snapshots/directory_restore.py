@@ -2,12 +2,11 @@
 
 import os
 import signal
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Coroutine, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
-from functools import partial
 from itertools import islice
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple, final, override
 
 from msgspec.structs import replace
 
@@ -17,7 +16,9 @@ from corral.snapshots.directories import SIGNALS, is_being_restored, left_as, lo
 from corral.snapshots.draft import Draft, Source
 from corral.snapshots.manifest import Manifest
 from corral.snapshots.paths import is_dir, is_file, lexists
+from corral.snapshots.restore_phases import NEXT, Next, Phase
 from corral.snapshots.restore_plan import Plan
+from corral.snapshots.restore_procedure import Procedure
 from corral.snapshots.subject import MIXED, Pinned, Subject, opened
 
 LISTED_MAX: Final = 100_000  # The search for newer files ends after so many.
@@ -30,9 +31,63 @@ class Result(NamedTuple):
     lines: list[str]
 
 
+def _here[**P, T](function: Callable[P, T], /) -> Callable[P, Coroutine[Any, Any, T]]:
+    async def call(*arguments: P.args, **named: P.kwargs) -> T:
+        return function(*arguments, **named)
+
+    return call
+
+
+def _run[T](steps: Coroutine[Any, Any, T]) -> T:
+    """Runs steps that never suspend. An event loop would keep them from forking, and from asking other nodes."""
+    try:
+        steps.send(None)
+    except StopIteration as end:
+        result: T = end.value
+        return result
+    raise AssertionError("the restore of a directory has no event loop")
+
+
+@final
+class _Directory(Procedure):
+    """It takes all steps in the thread of the command, so that a signal interrupts them."""
+
+    def __init__(self, subject: Subject, require_unused: Callable[[Sequence[Path]], None]) -> None:
+        super().__init__(subject, _here)
+        self._require_unused: Final = require_unused
+        self.is_kept = False
+
+    @override
+    def check(self, paths: Collection[str]) -> None:
+        self._require_unused([*filter(is_file, map(self.subject.original, paths))])
+
+    @override
+    async def keep(self, name: str, plan: Plan) -> list[str]:
+        return [] if self.is_kept else _keep(self.subject, name, plan.replaced)
+
+    @override
+    def describe(self, name: str, plan: Plan) -> Manifest:
+        subject = self.subject
+        former = aside.describe(subject, _sources(subject, plan.replaced), name, _title(subject), "each file")
+        return replace(former, generation=subject.generation())
+
+    @override
+    async def replacing(self, restore_id: str) -> None:
+        """A directory has no record."""
+
+    def settle(self, only: Collection[str] = ()) -> bool:
+        """Completes or undoes a restore, and returns whether it has completed it."""
+        is_done = _run(self.end()).phase is Phase.REPLACED
+        restore_notes.conclude(self.subject, is_done=is_done, only=only)
+        restoring.forget(self.subject)
+        return is_done
+
+
 def _files_in(top: Path) -> Iterator[str]:
     for directory, _, names in os.walk(top):
-        yield from (os.path.relpath(f"{directory}/{it}", top) for it in names if not it.startswith(restoring.HIDDEN))
+        yield from (
+            os.path.relpath(f"{directory}/{it}", top) for it in names if not it.startswith(restore_notes.HIDDEN)
+        )
 
 
 def _plan(
@@ -75,11 +130,12 @@ def restore(
     ClusterError if a program has one of these files open. Unless `discarded` is None, the present state is not kept,
     and it has the paths that the operator has given up."""
 
-    has_succeeded, check = False, partial(_check, subject, require_unused)
+    has_succeeded, directory = False, _Directory(subject, require_unused)
+    check = directory.check
 
     def end() -> None:
         nonlocal has_succeeded
-        has_succeeded = _end(subject, check, plan.places if asked else ())
+        has_succeeded = directory.settle(plan.places if asked else ())
 
     lock(subject)
     manifest, restore_id, lines = subject.find(name), restoring.new_id(), list[str]()
@@ -91,32 +147,19 @@ def restore(
     if interrupted:
         lines = _complete(subject, interrupted, f"{safety}-{MIXED}", plan, asked)
         plan = _plan(subject, manifest, asked, discards=plan.discards)
-    is_kept = bool(lines) and vacant.isdisjoint(plan.replaced)  # That snapshot may lack a file that is new (SNAP-3).
+    directory.is_kept = bool(lines) and vacant.isdisjoint(plan.replaced)  # That one may lack a new file (SNAP-3).
     plan.require_confirmed(discarded or ())
     safety += f"-{MIXED}" * (restore_notes.is_mixed(subject) and not lines)
-    last_check = partial(check, plan.places)
     try:
         with _ending(end):
-            restore_notes.begin(subject, manifest, restore_id)
-            lines += _stage(subject, manifest, plan, restore_id, safety, last_check, is_kept=is_kept)
+            lines += _run(
+                directory.stage(manifest, plan, restore_id, safety, was_mixed=restore_notes.is_mixed(subject))
+            )
     except ClusterError, OSError:
         if not has_succeeded:  # It goes on after a failure if the former files cannot return.
             raise
         lines += (f"the snapshot {safety} is made" for each in subject.listing().snapshots if each.name == safety)
     return Result(plan, [*lines, f"the snapshot {manifest.name} is restored", *[UNENDED] * is_being_restored(subject)])
-
-
-def _check(subject: Subject, require_unused: Callable[[Sequence[Path]], None], paths: Collection[str]) -> None:
-    require_unused([subject.original(path) for path in paths if is_file(subject.original(path))])
-
-
-def _end(subject: Subject, check: Callable[[Collection[str]], None], only: Collection[str] = ()) -> bool:
-    """Completes or undoes a restore, and returns whether it has completed it."""
-    restoring.turn_back(subject, check)
-    is_done = restoring.complete(subject) is not None
-    restore_notes.conclude(subject, is_done=is_done, only=only)
-    restoring.forget(subject)
-    return is_done
 
 
 def resume(subject: Subject, require_unused: Callable[[Sequence[Path]], None], tell: Callable[[str], object]) -> None:
@@ -126,20 +169,21 @@ def resume(subject: Subject, require_unused: Callable[[Sequence[Path]], None], t
     A guest may have run since. So it raises ClusterError rather than replace a file that is open or has changed."""
     if left_as(subject) != "mixed" or restore_notes.is_mixed(subject):
         return
-    check = partial(_check, subject, require_unused)
+    directory = _Directory(subject, require_unused)
     try:
-        if lock(subject) or restore_notes.is_mixed(subject) or (note := restore_notes.pending(subject)) is None:
+        phase, note = restore_notes.Progress(Phase.NONE) if lock(subject) else restore_notes.progress(subject)
+        if note is None or restore_notes.is_mixed(subject):
             return
         tell(f"the restore of the snapshot {note.snapshot} was interrupted, so this command first ends it")
         if not is_dir(subject.original()) or (
             isinstance(note, restore_notes.Exchange) and note.former.generation != subject.generation()
         ):
             raise ClusterError("its directory was removed since")
-        if note.inodes is not None:
-            _require_saved(subject, note, check)
+        if NEXT[phase].late is Next.COMPARE:
+            _require_saved(subject, note, directory.check)
         if all(mark[2] != note.id for mark in subject.restore_marks().values()):  # A note of 0.4.0 has no mark.
             restore_notes.begin(subject, subject.find(note.snapshot), note.id)
-        tell(f"that restore {restore_notes.SENTENCES['done' if _end(subject, check) else 'undone']}")
+        tell(f"that restore {restore_notes.SENTENCES['done' if directory.settle() else 'undone']}")
     finally:
         subject.unlock()
 
@@ -223,7 +267,8 @@ def _complete(
     lines = list[str]()
     try:
         if not plan.discards:
-            lines += _keep(subject, safety, {*plan.replaced, *interrupted.paths})
+            with restoring.explaining_safety():
+                lines += _keep(subject, safety, {*plan.replaced, *interrupted.paths})
             restoring.complete(subject)
             restore_notes.conclude(subject, is_done=True, only=interrupted.paths)
             restoring.forget(subject)
@@ -254,42 +299,7 @@ def _keep(subject: Subject, name: str, replaced: Collection[str]) -> list[str]:
         return take(subject, name, None)
     if not (sources := _sources(subject, replaced)):
         return []
-    with restoring.explaining_safety(), closing(Draft(subject, sources, name, None)) as draft:
+    with closing(Draft(subject, sources, name, None)) as draft:
         draft.prepare(sources)
         draft.finish(sources)
         return [*draft.commit(_title(subject), "each file"), "it has only the files that are replaced"]
-
-
-def _stage(
-    subject: Subject, manifest: Manifest, plan: Plan, restore_id: str, safety: str, check: Callable[[], None], *,
-    is_kept: bool,
-) -> list[str]:  # fmt: skip
-    """Keeps the present state in the snapshot `safety`, unless it `is_kept` already, and makes the clones that will
-    replace the files. Only if there is no room for both do those files go first."""
-    stage = partial(restoring.stage, subject, manifest, plan.places, restore_id, check=check, vacant=plan.vacant)
-    try:
-        lines = [] if plan.discards or is_kept else _keep(subject, safety, plan.replaced)
-        stage()
-        return lines
-    except (ClusterError, OSError) as error:
-        if not room.lacks_space(error):
-            raise
-        cause = str(error)
-    restoring.forget(subject)
-    restoring.delete_safety(subject, safety)
-    if not plan.replaced:
-        step = room.NO_SAFETY * (not plan.discards)
-        raise ClusterError(f"there is no room for the restore: {cause}. Free space{step}")
-    room.require_fit(subject, manifest, plan.places)
-    check()
-    with room.explaining_space(discards=plan.discards):
-        if plan.discards:
-            restoring.discard(subject, plan.replaced, plan.places)
-            stage = partial(stage, vacant=plan.places)
-        else:
-            former = aside.describe(subject, _sources(subject, plan.replaced), safety, _title(subject), "each file")
-            former, was_mixed = replace(former, generation=subject.generation()), restore_notes.is_mixed(subject)
-            restoring.announce(subject, manifest, plan.places, restore_id, former, was_mixed=was_mixed)
-            restoring.leave(subject)
-        room.patiently(subject, plan.places, stage)
-    return [f"the snapshot {safety} is made"] * (not plan.discards)

@@ -8,7 +8,7 @@ import os
 from collections.abc import Collection, Iterable
 from contextlib import suppress
 from pathlib import Path
-from typing import Final, Literal
+from typing import Final, Literal, NamedTuple
 
 import msgspec
 
@@ -16,17 +16,11 @@ from corral import ClusterError
 from corral.snapshots import aside
 from corral.snapshots.definition import Definition, digest
 from corral.snapshots.manifest import Manifest, Relative, decode
-from corral.snapshots.paths import exists, matching
-from corral.snapshots.subject import (
-    MIXED,
-    NOTE,
-    RESTORED,
-    Subject,
-    sync,
-)
+from corral.snapshots.paths import all_below, exists, is_file, lexists, matching
+from corral.snapshots.restore_phases import NEXT, Next, Phase, phase_of
+from corral.snapshots.subject import MIXED, NOTE, RESTORED, Subject, sync
 
-# Version 0.5.0 has made this mark after all clones. It stays, beside a mark `begun`, if 0.4.0 has ended that restore.
-STAGED: Final = "staged"
+HIDDEN: Final = ".corral-restore-"
 Outcome = Literal["undone", "done", "undoing", "completing", "mixed"]
 SENTENCES: Final[dict[Outcome, str]] = {
     "undone": "has replaced no file",
@@ -49,6 +43,10 @@ class Restore(msgspec.Struct, frozen=True):
     inodes: tuple[int, ...] | None = None
     definition: Definition | None = None
     vacant: tuple[Relative, ...] = ()
+
+    def hidden(self, index: int) -> str:
+        """Returns the name that the clone for one of the `paths` has beside its place."""
+        return f"{HIDDEN}{self.id}-{index}"
 
 
 class Exchange(Restore, frozen=True, kw_only=True):
@@ -86,6 +84,37 @@ def pending(subject: Subject) -> Restore | None:
     return None
 
 
+class Progress(NamedTuple):
+    phase: Phase
+    note: Restore | None = None
+
+
+def progress(subject: Subject) -> Progress:
+    """Reads how far a restore has come, from its note, its marks and its files. This needs no lock."""
+
+    def has_replaced(restore: Restore, index: int, inode: int) -> bool | None:
+        with suppress(FileNotFoundError, ClusterError), subject.pinned(restore.paths[index]) as place:
+            is_hidden = lexists(hidden := place.beside(restore.hidden(index)))
+            if os.lstat(hidden if is_hidden else place).st_ino == inode:
+                return not is_hidden
+        return None
+
+    try:
+        note = pending(subject)
+    except Unfinishable:
+        return Progress(Phase.DAMAGED)
+    except FileNotFoundError:  # Another command has just ended it.
+        note = None
+    if note is None:
+        return Progress(Phase.NONE)
+    clones = None if note.inodes is None else {has_replaced(note, *each) for each in enumerate(note.inodes)}
+    has_left = isinstance(note, Exchange) and (
+        clones is not None or any(is_file(it) for top in aside.directories_of(subject) for it in all_below(top))
+    )
+    results = {mark[3] for mark in subject.restore_marks().values() if mark[2] == note.id}
+    return Progress(phase_of(clones, has_left=has_left, results=results), note)
+
+
 # --- the marks, which need no space
 
 
@@ -110,15 +139,9 @@ def _marks(subject: Subject) -> list[Path]:
 def begin(subject: Subject, manifest: Manifest, restore_id: str) -> None:
     """Marks the snapshot of a restore, which keeps it from deletion until `conclude`."""
     earlier, name = _marks(subject), f"{manifest.id}.restore-{restore_id}.begun"
-    _unstage(subject)
     _mark(subject.place(manifest.datastore), name)
     for path in (each for each in earlier if each.name != name):
         _unmark(path)
-
-
-def _unstage(subject: Subject) -> None:
-    for _, place in subject.places():
-        (place / STAGED).unlink(missing_ok=True)
 
 
 def _scope_of(paths: Collection[str]) -> str:
@@ -157,7 +180,7 @@ def conclude(subject: Subject, *, is_done: bool, only: Collection[str] = ()) -> 
     for path in () if is_mixed(subject) else _marks(subject):
         if path.suffix == ".begun":
             path.rename(path.with_suffix(".done" if is_done else ".undone"))
-            _unstage(subject)
+            path.with_name("staged").unlink(missing_ok=True)  # Version 0.5.0 makes this, and would list it as done.
             sync(path.parent)
 
 
@@ -170,17 +193,12 @@ def last_restore(
     outcome: Outcome = "done" if mark and mark[3] == "done" else "undone"
     restore_id, name = (mark[2], next((it.name for it in snapshots if it.id == mark[1]), mark[1])) if mark else ("", "")
     concluded = restore_id if mark and mark[3] != "begun" else ""  # A failure may have left its note behind.
-    try:
-        if (note := pending(subject)) and note.id != concluded:
-            restore_id, name, outcome = note.id, note.snapshot, "undoing" if note.inodes is None else "completing"
-        elif any(exists(place / STAGED) for _, place in subject.places()):
-            outcome = "done"
-    except FileNotFoundError:
-        pass  # The restore has just ended.
-    except Unfinishable:
-        outcome = "mixed"
+    phase, note = progress(subject)
+    if note and note.id != concluded:
+        restore_id, name = note.id, note.snapshot
+        outcome = "completing" if NEXT[phase].guarded is Next.COMPLETE else "undoing"
     left = [*map(str, aside.directories_of(subject))]
-    outcome = "mixed" if is_mixed(subject) else left_as or outcome
+    outcome = "mixed" if phase is Phase.DAMAGED or is_mixed(subject) else left_as or outcome
     if not (restore_id or left or outcome == "mixed"):
         return None
     text = f"the restore {restore_id} of the snapshot {name}" if restore_id else "a restore"

@@ -16,7 +16,6 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import Final
 
 from msgspec.structs import replace
 
@@ -27,25 +26,9 @@ from corral.snapshots.durable import rename_exclusively, write_durably
 from corral.snapshots.manifest import BEFORE_RESTORE, Manifest, Owner, encode
 from corral.snapshots.owners import give
 from corral.snapshots.paths import is_file, lexists
-from corral.snapshots.restore_notes import Exchange, Restore, Unfinishable, mix, notes, pending
+from corral.snapshots.restore_notes import HIDDEN, Exchange, Restore, Unfinishable, mix, notes, pending
 from corral.snapshots.room import lacks_space, patiently
-from corral.snapshots.subject import (
-    APPEND_ONLY,
-    IMMUTABLE,
-    NOTE,
-    Pinned,
-    Subject,
-    flags_of,
-    opened,
-    sync,
-)
-
-HIDDEN: Final = ".corral-restore-"
-
-
-def _hidden(restore: Restore, index: int) -> str:
-    return f"{HIDDEN}{restore.id}-{index}"
-
+from corral.snapshots.subject import APPEND_ONLY, IMMUTABLE, NOTE, Pinned, Subject, flags_of, opened, sync
 
 # --- the clones
 
@@ -108,7 +91,7 @@ def stage(
             if not lexists(place):
                 vacant.add(paths[index])
             source = (origin or subject).path_of(manifest, item)
-            with Clone(source, hidden := place.beside(_hidden(restore, index)), private=True) as clone:
+            with Clone(source, hidden := place.beside(restore.hidden(index)), private=True) as clone:
                 clone.finish()
                 if (size := clone.keep()) != item.size:
                     raise ClusterError(f"{source} has {size} bytes, but had {item.size}")
@@ -238,7 +221,7 @@ def complete(subject: Subject) -> Restore | None:
         for index, (path, inode) in enumerate(zip(restore.paths, restore.inodes, strict=True)):
             try:
                 place = pins.enter_context(subject.pinned(path))
-                if lexists(hidden := place.beside(_hidden(restore, index))):
+                if lexists(hidden := place.beside(restore.hidden(index))):
                     renames[path] = hidden, place
                 is_there = os.lstat(hidden if path in renames else place).st_ino == inode
             except FileNotFoundError, ClusterError:
@@ -253,20 +236,6 @@ def complete(subject: Subject) -> Restore | None:
     return restore
 
 
-def has_replaced(subject: Subject, restore: Restore) -> set[bool | None]:
-    """Returns the states of the complete clones: True for one that has replaced its file, False for one that is still
-    hidden, and None for one that is gone. This needs no lock."""
-
-    def look(index: int, path: str, inode: int) -> bool | None:
-        with suppress(FileNotFoundError, ClusterError), subject.pinned(path) as place:
-            is_hidden = lexists(hidden := place.beside(_hidden(restore, index)))
-            if os.lstat(hidden if is_hidden else place).st_ino == inode:
-                return not is_hidden
-        return None
-
-    return {look(index, restore.paths[index], inode) for index, inode in enumerate(restore.inodes or ())}
-
-
 def _sync_directories(subject: Subject, restore: Restore) -> None:
     for path in {os.path.dirname(each): each for each in restore.paths}.values():
         with subject.pinned(path) as place:
@@ -276,7 +245,7 @@ def _sync_directories(subject: Subject, restore: Restore) -> None:
 def _remove_clones(subject: Subject, restore: Restore) -> None:
     for index, path in enumerate(restore.paths):
         with suppress(FileNotFoundError, ClusterError), subject.pinned(path) as place:
-            if lexists(hidden := place.beside(_hidden(restore, index))):
+            if lexists(hidden := place.beside(restore.hidden(index))):
                 os.unlink(hidden)
                 sync(place.directory)  # The note may be on another datastore, and must not go first.
 

@@ -420,7 +420,7 @@ def test_a_restore_is_killed_at_each_step(images, lost_host):
 
 @caught_by("SNAP-2", test_a_restore_is_killed_at_each_step)
 def test_plant_an_interrupted_restore_is_dropped(monkeypatch):
-    begun = "restore.inodes is None or not subject.original(_hidden(restore, 0)).exists()"
+    begun = "restore.inodes is None or not subject.original(restore.hidden(0)).exists()"
     source.rewrite(monkeypatch, restoring, "complete", "restore.inodes is None", begun)
 
 

@@ -22,6 +22,7 @@ from corral.guests.serving import snapshots as guests
 from corral.snapshots import aside, definition, restore_notes, restoring, retention, room
 from corral.snapshots.draft import Source
 from corral.snapshots.manifest import Item, Manifest
+from corral.snapshots.restore_phases import Phase, phase_of
 from corral.snapshots.restore_plan import Action, Plan, Step
 from corral.snapshots.subject import Listing
 from tests.support.guests import effects, faults, moves
@@ -32,8 +33,8 @@ from tests.support.guests.stories import runs_within
 # An exceeded quota has room as with LEFT, but not for the return of the former files.
 ROOMS = BOTH, LEFT, EXCEEDED, REMOVED, NONE = "both", "left", "exceeded", "removed", "none"
 OF_RESTORING = (
-    "stage", "pending", "complete", "forget", "turn_back", "begin", "conclude", "mix", "announce", "leave", "discard",
-    "patiently", "delete_safety", "require_whole", "require_fit",
+    "stage", "progress", "complete", "forget", "turn_back", "begin", "conclude", "mix", "announce", "leave",
+    "discard", "patiently", "delete_safety", "require_whole", "require_fit",
 )  # fmt: skip
 
 
@@ -223,7 +224,7 @@ class Subject:
         self._require_lock()
         self.world.snapshots[note.former.name] = note.former
 
-    def discard(self, paths):
+    def discard(self, paths, _places):
         assert self.world.may_lose, "SNAP-2: a file is discarded without an order"
         yield from self._take(paths)
 
@@ -264,6 +265,13 @@ class Subject:
     def pending(self):
         self._require_lock()
         return self.world.restore
+
+    def progress(self):
+        if (note := self.pending()) is None:
+            return restore_notes.Progress(Phase.NONE)
+        files, has_left = self.world.files, bool(self.world.aside)
+        clones = note.inodes and {files.get(path) == it for path, it in zip(note.paths, note.inodes, strict=True)}
+        return restore_notes.Progress(phase_of(clones, has_left=has_left, results=set()), note)
 
     def complete(self):
         world, note = self.world, self.pending()

@@ -18,6 +18,7 @@ from corral.guests.serving.requests import Requests
 from corral.guests.serving.restores import GuestRestores
 from corral.guests.serving.service import Service
 from corral.guests.serving.snapshots import GuestSnapshots
+from corral.snapshots.restore_procedure import Procedure
 from tests.support.guests import chores, faults, moves, outdated, snapshots, stories, ties
 from tests.support.plants.source import rewrite
 
@@ -263,8 +264,9 @@ PLANTS = (
         snapshots.another_host_completes_a_restore_that_has_replaced_one_disk,
     ),
     Plant(
-        "files_leave_before_the_record_says_so", "SNAP-2", GuestRestores, "_stage",
-        "partial(rules.replacing, restore_id=restore_id)", "lambda it: it",
+        "files_leave_before_the_record_says_so", "SNAP-2", Procedure, "stage",
+        "await self.replacing(restore_id)\n            await in_thread(restoring.leave)",
+        "await in_thread(restoring.leave)",
         snapshots.another_host_returns_the_files_that_have_left,
     ),
     Plant(

@@ -16,7 +16,7 @@ from corral.cli.main import main
 from corral.guests import hook
 from corral.guests.adapters.guestfiles import GuestFiles
 from corral.guests.adapters.placing import Placing
-from corral.guests.operations import Operations, Wish
+from corral.guests.operations import Operations, new_order
 from corral.guests.pure import verbs
 from corral.guests.pure.records import Host
 from corral.guests.pure.status import GuestStatus, HostStatus, Overview
@@ -250,7 +250,7 @@ def test_a_service_refuses_an_order_that_it_does_not_fully_understand(field):
         msgspec.convert({"verb": "rollback", "order": order | field}, verbs.AnyRequest)
 
 
-def proposal(wish, *, serving=(1, 2), having=()):
+def proposal(*, serving=(1, 2), having=(), force=False):
     """Proposes a restore on two nodes, of which the first one has the guest. Those in `having` have its UUID."""
 
     async def overview():
@@ -265,7 +265,7 @@ def proposal(wish, *, serving=(1, 2), having=()):
     members = SimpleNamespace(me=1, nodes=[SimpleNamespace(id=each, name="") for each in (1, 2)])
     operations = Operations(None, None, members, print)
     operations._overview, operations._ask = overview, ask
-    return asyncio.run(operations.propose_restore("web", wish))
+    return asyncio.run(operations.propose_restore("web", new_order("monday"), uuid="u", force=force))
 
 
 @pytest.mark.parametrize("step", ["propose_restore", "restore"])
@@ -281,10 +281,9 @@ def test_an_interrupted_command_says_that_its_restore_goes_on(monkeypatch, step)
 
 
 def test_a_deleted_guest_returns_only_if_each_node_lacks_it_or_by_force():
-    wish, forced = Wish("monday", uuid="u"), Wish("monday", uuid="u", force=True)
-    assert proposal(wish).made == "web"
+    assert proposal().made == "web"
     with pytest.raises(ClusterError, match=r"whether node 2 has.*--force"):
-        proposal(wish, serving=[1])
-    assert proposal(forced, serving=[1]).request.order.is_deleted
+        proposal(serving=[1])
+    assert proposal(force=True, serving=[1]).request.order.is_deleted
     with pytest.raises(ClusterError, match="node 2 still has this guest"):
-        proposal(forced, having=[2])
+        proposal(force=True, having=[2])

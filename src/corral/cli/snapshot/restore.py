@@ -26,7 +26,7 @@ from corral.cli.snapshot.subjects import (
 from corral.cli.target import acts_through_member_here
 from corral.snapshots.operations import GUEST, Adoption, Plan, Subject, directory_restore, identity, new_id
 from corral.snapshots.replicas import operations as replicas
-lazy from corral.guests.operations import Operations, Wish, connected
+lazy from corral.guests.operations import Operations, Proposal, RestoreOrder, connected, new_order
 
 
 @dataclass
@@ -132,10 +132,8 @@ def restore(
         with opened(socket, subject) as found:
             dialog.finish(*_restore_directory(socket, found, name, disks, dialog))
     else:
-        from corral.guests.operations import Wish
-
-        wish = Wish(name, disks, discards, is_dry, force, new or "", "", point and point.note.manifest, trust)
-        dialog.finish(*_restore_guest(socket, subject, wish, dialog))
+        order = replace(new_order(name, new=new or ""), disks=disks, discards=discards)
+        dialog.finish(*_restore_guest(socket, subject, order, dialog, force=force))
 
 
 def _restore_directory(
@@ -160,7 +158,9 @@ def _restore_directory(
     return result
 
 
-def _restore_guest(socket: str, name: str, wish: Wish, dialog: Dialog) -> tuple[Plan, list[str]]:
+def _restore_guest(
+    socket: str, name: str, order: RestoreOrder, dialog: Dialog, *, force: bool
+) -> tuple[Plan, list[str]]:
     async def run[T](operation: Callable[[Operations], Awaitable[T]]) -> T:
         async with connected(socket, tell) as operations:
             return await operation(operations)
@@ -168,23 +168,29 @@ def _restore_guest(socket: str, name: str, wish: Wish, dialog: Dialog) -> tuple[
     def give_up(paths: Sequence[str]) -> None:
         asyncio.run(run(lambda it: it.give_up(proposal, paths)))
 
-    name = protected_name(socket, name)
+    name, uuid, point = protected_name(socket, name), "", dialog.point.note.manifest if dialog.point else None
     if not asyncio.run(run(lambda it: it.has_record(name))):
-        if wish.point is not None:
+        if point is not None:
             raise ClusterError(
                 f"no protected guest has the name {name}; protect it first, or make it with `corral snapshot recover`"
             )
         with opened(socket, name) as found:
-            wish = wish._replace(uuid=found.key.removeprefix(GUEST))
-    proposal = asyncio.run(run(lambda it: it.propose_restore(name, wish)))
+            uuid = found.key.removeprefix(GUEST)
+
+    def propose(it: Operations) -> Awaitable[Proposal]:
+        return it.propose_restore(
+            name, order, uuid=uuid, is_dry=dialog.is_dry, force=force, point=point, is_trusted=dialog.is_trusted
+        )
+
+    proposal = asyncio.run(run(propose))
     if proposal.adoption and (known := proposal.adoption.manifest.definition):
         with opened(socket, known.uuid, shown=name) as found:
             dialog.adopt(found, proposal.adoption, proposal.plan, give_up)
     else:
         dialog.agree(proposal.plan)
     try:
-        return (proposal.plan, []) if wish.is_dry else asyncio.run(run(lambda it: it.restore(proposal)))
+        return (proposal.plan, []) if dialog.is_dry else asyncio.run(run(lambda it: it.restore(proposal)))
     except KeyboardInterrupt:
-        shown = "corral guest list" if wish.new else f"corral snapshot list {shlex.quote(name)}"
+        shown = "corral guest list" if order.new else f"corral snapshot list {shlex.quote(name)}"
         tell(f"if the restore has begun, it goes on; `{shown}` shows its result")
         raise

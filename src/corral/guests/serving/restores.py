@@ -1,10 +1,10 @@
 """Restores protected guests from their snapshots, in the service of one host."""
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Final, NamedTuple, final
+from typing import Final, NamedTuple, final, override
 
 from msgspec.structs import replace
 
@@ -21,7 +21,9 @@ from corral.snapshots import aside, identity, inventory, restore_notes, restore_
 from corral.snapshots.definition import Definition, Obstacle
 from corral.snapshots.draft import Source
 from corral.snapshots.manifest import Consistency, Manifest
+from corral.snapshots.restore_phases import Phase
 from corral.snapshots.restore_plan import Plan
+from corral.snapshots.restore_procedure import Procedure
 from corral.snapshots.subject import GUEST, Subject
 
 
@@ -34,6 +36,40 @@ class Prepared(NamedTuple):
     definition: Definition
     present: list[Source]
     sharers: tuple[Guest, ...] = ()
+
+
+@final
+class _Guest(Procedure):
+    """`present` has the files of the guest before the restore."""
+
+    def __init__(
+        self, service: Service, snapshots: GuestSnapshots, work: Work, guest: Guest, present: Sequence[Source] = ()
+    ) -> None:
+        super().__init__(work.subject, work.in_thread)
+        self._service: Final = service
+        self._snapshots: Final = snapshots
+        self._work: Final = work
+        self._guest: Final = guest
+        self._present: Final = [*present]
+
+    @override
+    def check(self, paths: Collection[str]) -> None:
+        self._work.files.require_unlocked(paths)
+
+    @override
+    async def keep(self, name: str, plan: Plan) -> list[str]:
+        present = self._present
+        return await self._snapshots.of_stopped(self._work, self._guest, present, name, None) if present else []
+
+    @override
+    def describe(self, name: str, plan: Plan) -> Manifest:
+        guest = self._guest
+        consistency: Consistency = "crash" if guest.definition.is_saved or guest.end else "off"
+        return aside.describe(self.subject, self._present, name, guest.name, consistency, guest.definition)
+
+    @override
+    async def replacing(self, restore_id: str) -> None:
+        await self._service.change(self._guest.uuid, partial(rules.replacing, restore_id=restore_id))
 
 
 @final
@@ -139,13 +175,18 @@ class GuestRestores:
                 await work.in_thread(restoring.forget)(work.subject)
                 prepared = await self._prepare(work, guest.uuid, guest, order)
                 prepared.plan.require_confirmed(confirmed)
-                if order.disks and guest.restoring and guest.restoring.is_replacing:
+                was_mixed = bool(guest.restoring and guest.restoring.is_replacing)
+                if order.disks and was_mixed:
                     await work.in_thread(_require_all_present)(work.subject, prepared)
                 for each in prepared.sharers:
                     await self._service.change(
                         each.uuid, partial(rules.sharing, intent=Restoring(order.id, (), of=guest.uuid))
                     )
-                lines = await self._stage(work, guest, prepared, order.id)
+                await work.in_thread(work.files.require_unlocked)(prepared.plan.places.values())
+                lines = await _Guest(self._service, self._snapshots, work, guest, prepared.present).stage(
+                    prepared.manifest, prepared.plan, order.id, restoring.safety_name(order.id), was_mixed=was_mixed,
+                    definition=prepared.definition,
+                )  # fmt: skip
             except Exception:
                 with suppress(restore_notes.Unfinishable):
                     if await self._settle(work, guest.uuid):  # Its former files could not return.
@@ -154,55 +195,6 @@ class GuestRestores:
             if not await self._settle(work, guest.uuid):
                 raise ClusterError("its record was replaced during the restore, which has changed nothing; try again")
             return Reply([*lines, f"the snapshot {manifest.name} is restored"], plan=prepared.plan)
-
-    async def _stage(self, work: Work, guest: Guest, prepared: Prepared, restore_id: str) -> list[str]:
-        """Keeps the present state, and makes the clones that will replace the files. Only if there is no room for both
-        do those files go first."""
-        (plan, manifest, definition, present, _), subject, in_thread = prepared, work.subject, work.in_thread
-        name, check = restoring.safety_name(restore_id), partial(work.files.require_unlocked, plan.places.values())
-        stage = partial(
-            restoring.stage, subject, manifest, plan.places, restore_id, check=check, definition=definition,
-            backing=plan.moved, vacant=plan.vacant,
-        )  # fmt: skip
-        await in_thread(check)()
-        await in_thread(restore_notes.begin)(subject, manifest, restore_id)
-        try:
-            with restoring.explaining_safety():
-                keeps = present and not plan.discards
-                lines = await self._snapshots.of_stopped(work, guest, present, name, None) if keeps else []
-            await in_thread(stage)()
-            return lines
-        except (ClusterError, OSError) as error:
-            if not room.lacks_space(error):
-                raise
-            cause = str(error)
-        await in_thread(restoring.forget)(subject)
-        await in_thread(restoring.delete_safety)(subject, name)
-        if not plan.replaced:
-            step = room.NO_SAFETY * bool(present and not plan.discards)
-            raise ClusterError(f"there is no room for the restore: {cause}. Free space{step}")
-        await in_thread(room.require_fit)(subject, manifest, plan.places)
-        await in_thread(check)()
-        with room.explaining_space(discards=False):
-            if not plan.discards:
-                consistency: Consistency = "crash" if guest.definition.is_saved or guest.end else "off"
-                former = await in_thread(aside.describe)(
-                    subject, present, name, guest.name, consistency, guest.definition
-                )
-                was_mixed = bool(guest.restoring and guest.restoring.is_replacing)
-                await in_thread(restoring.announce)(
-                    subject, manifest, plan.places, restore_id, former, was_mixed=was_mixed, definition=definition,
-                    backing=plan.moved,
-                )  # fmt: skip
-        await self._service.change(guest.uuid, partial(rules.replacing, restore_id=restore_id))  # SNAP-2
-        with room.explaining_space(discards=plan.discards):
-            if plan.discards:
-                await in_thread(restoring.discard)(subject, plan.replaced)
-                stage = partial(stage, vacant=plan.places.values())
-            else:
-                await in_thread(restoring.leave)(subject)
-            await in_thread(room.patiently)(subject, plan.places.values(), stage)
-        return [f"the snapshot {name} is made"] * (not plan.discards)
 
     async def give_up(self, guest: Guest, restore_id: str, paths: Collection[str]) -> None:
         """Announces a restore whose command empties these files. Only a complete restore ends that intent (SNAP-2)."""
@@ -261,9 +253,9 @@ class GuestRestores:
         """Completes or undoes the restore that the record announces, and returns whether it has completed it. The
         caller has the lock. Raises Unfinishable, and the guest then cannot start before another restore."""
         service, subject, definition = self._service, work.subject, None
-        if (intent := (await self._service.record(uuid)).restoring) is not None and not intent.of:
+        if (intent := (guest := await service.record(uuid)).restoring) is not None and not intent.of:
             try:
-                definition = await self._end_files(work, uuid, intent)
+                definition = await self._end_files(work, guest, intent)
             except restore_notes.Unfinishable:
                 if not intent.is_new:  # With that record, a repetition would take any file at its paths for its own.
                     await work.in_thread(restore_notes.mix)(subject)
@@ -290,26 +282,20 @@ class GuestRestores:
         if owner is None or (isinstance(owner, Guest) and not owner.restoring):
             await self._service.change(uuid, lambda it: replace(it, restoring=None) if it.restoring == intent else it)
 
-    async def _end_files(self, work: Work, uuid: str, intent: Restoring) -> Definition | None:
+    async def _end_files(self, work: Work, guest: Guest, intent: Restoring) -> Definition | None:
         """Replaces all files and returns the new definition, or leaves all files in their former state."""
-        service, subject, note = self._service, work.subject, None
+        service, subject, uuid = self._service, work.subject, guest.uuid
         for datastore in intent.datastores:
             await work.in_thread(subject.mountpoint)(datastore)  # The note is on one of them.
-        with suppress(restore_notes.Unfinishable):
-            note = await work.in_thread(restore_notes.pending)(subject)
-        if note and note.id == intent.id and note.inodes is None:
-            await work.in_thread(restoring.turn_back)(subject, work.files.require_unlocked)
-            note = await work.in_thread(restore_notes.pending)(subject)
-        if note and note.id == intent.id and note.inodes is not None and note.definition:
-            await service.change(uuid, partial(rules.replacing, restore_id=intent.id))
-            await work.in_thread(restoring.complete)(subject)
+        phase, note = await _Guest(service, self._snapshots, work, guest).end(intent.id)
+        if phase is Phase.REPLACED and note and note.definition:
             if not intent.is_new:
                 others = [it.definition for it in (await service.store.read()).guests.values() if it.uuid != uuid]
                 await work.in_thread(work.files.rewind_kept)(note.definition, note.paths, others)
             in_use = service.records.disks_beside(uuid)
             new = await service.store.examine(note.definition, service.local.places(), in_use)
             return replace(new, backing={it: note.definition.backing.get(it, at) for it, at in new.backing.items()})
-        if isinstance(note, restore_notes.Exchange) and note.id == intent.id and not note.was_mixed:
+        if isinstance(note, restore_notes.Exchange) and not note.was_mixed:
             return None
         if intent.is_replacing:
             raise restore_notes.Unfinishable("--discard has removed files, or the note of the restore is lost")
