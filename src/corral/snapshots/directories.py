@@ -24,6 +24,7 @@ COMMAND_S: Final = 300
 AFTER_S: Final = 600  # The command of --after begins at the latest so long after that of --before.
 CATCH_UP_S: Final = 1
 POLL_S: Final = 0.005  # A guest may stand still meanwhile.
+DEPTH_MAX: Final = 32  # The path of a file has at most this number of parts. No receiver accepts more.
 OMITTED_MAX: Final = 20  # A manifest names so many entries that it leaves out, and counts the others.
 SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 WHOLE: Final = ("undone", "done")
@@ -39,6 +40,8 @@ def subject_of(path: str, mounts: Mapping[str, str]) -> Subject:
     mountpoint, datastore = max(found)
     if not (relative := base.relative_to(mountpoint)).parts or relative.parts[0] in OF_CORRAL:
         raise ClusterError(f"{path} is a whole datastore, or belongs to corral; name a directory of images")
+    if os.fsencode(relative).decode(errors="replace") != str(relative):
+        raise ClusterError(f"the path {str(base)!a} is no UTF-8; rename that directory")
     key = f"directory-{hashlib.sha256(os.fsencode(relative)).hexdigest()[:32]}"
     return Subject(key, {datastore: mountpoint}, relative)
 
@@ -51,7 +54,8 @@ class Inventory(NamedTuple):
     omitted: list[str]
 
 
-def inventory_of(subject: Subject) -> Inventory:
+def inventory_of(subject: Subject, restore_id: str = "") -> Inventory:
+    """The clones of the restore `restore_id` do not count."""
     (datastore,), top, waiting = subject.mounts, subject.original(), [""]
     device, sources, omitted, count = top.stat().st_dev, list[Source](), list[str](), 0
     while waiting:
@@ -60,6 +64,8 @@ def inventory_of(subject: Subject) -> Inventory:
             status = (top / path).lstat()
         except FileNotFoundError:
             continue  # A program has just removed it.
+        if path.count("/") >= DEPTH_MAX:
+            raise ClusterError(f"it has more than {DEPTH_MAX} levels below {path.partition('/')[0]!a}; move those away")
         if status.st_dev != device:
             kind = "mount"
         elif stat.S_ISDIR(status.st_mode):
@@ -68,7 +74,7 @@ def inventory_of(subject: Subject) -> Inventory:
             kind = "empty directory" * bool(path and not names)
         elif not stat.S_ISREG(status.st_mode):
             kind = "link" if stat.S_ISLNK(status.st_mode) else "special file"
-        elif not os.path.basename(path).startswith(HIDDEN):
+        elif not (restore_id and os.path.basename(path).startswith(HIDDEN + restore_id)):
             sources.append(Source(path, datastore))
         if len(sources) > FILES_MAX:
             raise ClusterError(f"it has more than {FILES_MAX} files; name the directory of one guest")

@@ -15,9 +15,19 @@ from corral import Clone, ClusterError
 from corral.snapshots import chains, qcow2, retention
 from corral.snapshots.definition import Definition
 from corral.snapshots.durable import write_durably
-from corral.snapshots.manifest import Consistency, Item, Manifest, Owner, check_name, encode, next_order
+from corral.snapshots.manifest import Consistency, Item, Manifest, Owner, check_name, decode, encode, next_order
 from corral.snapshots.owners import owner_of
-from corral.snapshots.subject import FREE_MIN, IMMUTABLE, TALLY, Pinned, Subject, opened, set_flags
+from corral.snapshots.subject import (
+    FREE_MIN,
+    IMMUTABLE,
+    MANIFEST_MAX,
+    TALLY,
+    Pinned,
+    Subject,
+    opened,
+    read_manifest,
+    set_flags,
+)
 
 FILES_MAX: Final = 256  # Each file needs two descriptors until the snapshot is complete.
 READS_ORIGINAL: Final = "the clone of {} still reads the original of its backing file, and not the clone of that"
@@ -75,11 +85,31 @@ def protect(descriptor: int) -> None:
     os.fsync(descriptor)
 
 
+def encoded(manifest: Manifest) -> bytes:
+    """Raises ClusterError for a manifest that no reader would accept."""
+    if len(content := encode(manifest)) > MANIFEST_MAX:
+        largest = max(manifest.items, key=lambda each: sum(map(len, each.owner.xattrs.values())))
+        raise ClusterError(
+            f"the manifest would have {len(content):,} bytes, and can have {MANIFEST_MAX:,}; remove large extended "
+            f"attributes of its files and directories, such as those of {largest.path}"
+        )
+    try:
+        decode(content, Manifest)
+    except ClusterError as error:
+        raise ClusterError(f"the manifest cannot be used: {error}") from None
+    return content
+
+
 def publish(subject: Subject, manifest: Manifest) -> None:
-    """Makes a snapshot exist, whose files are all durable (SNAP-1)."""
+    """Makes a snapshot exist, whose files are all durable. It counts as made when it has been read back (SNAP-1)."""
+    content, path = encoded(manifest), subject.place(manifest.datastore) / f"{manifest.id}.manifest"
     chains.link_other_datastores(subject, manifest)
-    (subject.place(manifest.datastore) / TALLY).touch(0o600)  # The datastore may be full when the count comes.
-    write_durably(subject.place(manifest.datastore) / f"{manifest.id}.manifest", encode(manifest))
+    path.with_name(TALLY).touch(0o600)  # The datastore may be full when the count comes.
+    write_durably(path, content)
+    try:
+        read_manifest(path)
+    except (ClusterError, OSError) as error:
+        raise ClusterError(f"{path} cannot be read back: {error}; see `corral health`") from None
 
 
 @final

@@ -38,7 +38,7 @@ from corral.snapshots import (
 )
 from corral.snapshots.draft import Draft
 from corral.snapshots.manifest import with_fields
-from corral.snapshots.replicas import adoption, importing
+from corral.snapshots.replicas import adoption, importing, incoming
 from corral.snapshots.replicas.content import punch
 from corral.snapshots.replicas.receiver import COPIES
 from corral.snapshots.replicas.sender import Sender
@@ -276,6 +276,39 @@ def test_a_damaged_manifest_keeps_its_files_until_it_is_deleted(images):
     assert len(os.listdir(path.parent)) == 6
     images.run("delete", "--yes", identity)
     assert len(os.listdir(path.parent)) == 4
+
+
+def test_a_snapshot_that_could_not_be_read_is_not_made(images, monkeypatch):
+    directories.create(subject := images.subject(), "first", None, "", "")
+    images.fill(b"2")
+    os.setxattr(images.path() / "small", "user.large", bytes(3000))
+    monkeypatch.setattr(draft, "MANIFEST_MAX", 3000)
+    with pytest.raises(corral.ClusterError, match="extended attributes .* of small"):
+        directories.create(subject, "second", None, "", "")
+    with pytest.raises(corral.ClusterError, match="cannot be kept.*extended attributes"):
+        directory_restore.restore(subject, "first", lambda _: None)
+    assert (images.bytes(), len(subject.manifests())) == ({"2"}, 1), "SNAP-1"
+    monkeypatch.undo()
+    monkeypatch.setattr(draft, "write_durably", lambda path, content: path.write_bytes(content[:-2]))
+    with pytest.raises(corral.ClusterError, match="cannot be read back"):
+        directory_restore.restore(subject, "first", lambda _: None)
+    subject.unlock()
+    assert images.bytes() == {"2"}, "SNAP-1"
+
+
+def test_each_name_is_in_the_snapshot_or_is_refused(images):
+    (images.path() / ".corral-restore-mine").touch()
+    (deep := images.path().joinpath(*"d" * (incoming.DEPTH_MAX - 1))).mkdir(parents=True)
+    (deep / "file").touch()
+    directories.create(subject := images.subject(), "first", None, "", "")
+    paths = {each.path for each in subject.find("first").items}
+    assert paths == {*FILES, ".corral-restore-mine", str((deep / "file").relative_to(images.path()))}
+    (deep / "d/d").mkdir(parents=True)
+    with pytest.raises(corral.ClusterError, match="more than 32 levels below 'd'"):
+        directories.create(subject, "second", None, "", "")
+    subject.unlock()
+    with pytest.raises(corral.ClusterError, match="is no UTF-8"):
+        directories.subject_of(os.fsdecode(bytes(images.path()) + b"/b\xfcro"), subject.mounts)
 
 
 def test_no_link_of_a_user_leads_to_other_files(images, monkeypatch):
