@@ -163,7 +163,7 @@ def another_host_completes_a_restore(hosts):
     asyncio.run(announce())
     manifest = subject.find("four")
     places = {item.path: item.path for item in manifest.items if item.is_written}
-    restoring.stage(subject, manifest, places, "id", check=lambda: None, definition=manifest.definition)
+    restoring.commit(subject, restoring.make_clones(subject, manifest, places, "id", definition=manifest.definition))
     (first := subject.original(manifest.items[0].path)).with_name(f"{restoring.HIDDEN}id-0").rename(first)
     refused(hosts.virsh, home, "start", NAME, match="being restored")
     refused(hosts.corral, "guest", "start", "--timeout=1", NAME, match="the guest")

@@ -40,14 +40,12 @@ manifest, restore_id, places = subject.find("saved"), restoring.new_id(), {"disk
 restore_notes.begin(subject, manifest, restore_id)
 """
 INTERRUPTED: Final = {
-    "staged": "restoring.stage(subject, manifest, places, restore_id, check=lambda: None)",
+    "staged": "restoring.commit(subject, restoring.make_clones(subject, manifest, places, restore_id))",
     "left": """
-import msgspec
 name = restoring.safety_name(restore_id)
 former = aside.describe(subject, directories.sources_of(subject), name, "left", "each file")
-former = msgspec.structs.replace(former, generation=subject.generation())
 restoring.announce(subject, manifest, places, restore_id, former, was_mixed=False)
-restoring.leave(subject)
+restoring.leave(subject, lambda _: None)
 """,
     "mixed": "restoring.discard(subject, places, places)",
 }

@@ -25,7 +25,7 @@ from corral.snapshots import directories, restore_notes, restoring
 subject = directories.subject_of(sys.argv[1] + "/vm", {"home": sys.argv[1]})
 subject.lock()
 restore_notes.begin(subject, manifest := subject.find(sys.argv[2]), restore_id := restoring.new_id())
-restoring.stage(subject, manifest, {"disk.raw": "disk.raw"}, restore_id, check=lambda: None)
+restoring.commit(subject, restoring.make_clones(subject, manifest, {"disk.raw": "disk.raw"}, restore_id))
 """
 RECEIVE: Final = (sys.executable, "-m", "corral.cli.main", "snapshot", "receive")
 

@@ -3,7 +3,7 @@
 import os
 import signal
 from collections.abc import Callable, Collection, Coroutine, Iterator, Sequence
-from contextlib import closing, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from itertools import islice
 from pathlib import Path
 from typing import Any, Final, NamedTuple, final, override
@@ -11,11 +11,12 @@ from typing import Any, Final, NamedTuple, final, override
 from msgspec.structs import replace
 
 from corral import ClusterError, changed_ranges
-from corral.snapshots import aside, restore_notes, restore_plan, restoring, room
-from corral.snapshots.directories import SIGNALS, is_being_restored, left_as, lock, of_earlier, take
-from corral.snapshots.draft import Draft, Source
+from corral.snapshots import aside, restore_notes, restore_plan, restoring
+from corral.snapshots.directories import SIGNALS, inventory_of, is_being_restored, left_as, lock, of_earlier
+from corral.snapshots.draft import Source
 from corral.snapshots.manifest import Manifest
 from corral.snapshots.paths import is_dir, is_file, lexists
+from corral.snapshots.restore_notes import Exchange, Progress
 from corral.snapshots.restore_phases import NEXT, Next, Phase
 from corral.snapshots.restore_plan import Plan
 from corral.snapshots.restore_procedure import Procedure
@@ -55,29 +56,34 @@ class _Directory(Procedure):
     def __init__(self, subject: Subject, require_unused: Callable[[Sequence[Path]], None]) -> None:
         super().__init__(subject, _here)
         self._require_unused: Final = require_unused
-        self.is_kept = False
 
     @override
     def check(self, paths: Collection[str]) -> None:
         self._require_unused([*filter(is_file, map(self.subject.original, paths))])
 
     @override
-    async def keep(self, name: str, plan: Plan) -> list[str]:
-        return [] if self.is_kept else _keep(self.subject, name, plan.replaced)
+    def describe(self, name: str, plan: Plan, restore_id: str, *, is_cramped: bool) -> Manifest | None:
+        """If no snapshot can have the whole directory, it gets only the replaced files, because the others stay."""
+        subject, ((datastore, mountpoint),) = self.subject, self.subject.mounts.items()
 
-    @override
-    def describe(self, name: str, plan: Plan) -> Manifest:
-        subject = self.subject
-        former = aside.describe(subject, _sources(subject, plan.replaced), name, _title(subject), "each file")
-        return replace(former, generation=subject.generation())
+        def of(paths: Collection[str], omitted: Sequence[str]) -> Manifest | None:
+            sources, title = [Source(it, datastore) for it in sorted(paths)], subject.original().relative_to(mountpoint)
+            return aside.describe(subject, sources, name, str(title), "each file", None, omitted) if sources else None
+
+        with suppress(ClusterError, OSError):
+            found = inventory_of(subject, restore_id)
+            paths = {each.path for each in found.sources} - plan.vacant
+            if not is_cramped or paths.issubset(plan.replaced):
+                return of(paths, found.omitted)
+        return of([it for it in plan.replaced if is_file(subject.original(it))], ["files that are not replaced"])
 
     @override
     async def replacing(self, restore_id: str) -> None:
         """A directory has no record."""
 
-    def settle(self, only: Collection[str] = ()) -> bool:
+    def settle(self, only: Collection[str] = (), *, displaces: bool) -> bool:
         """Completes or undoes a restore, and returns whether it has completed it."""
-        is_done = _run(self.end()).phase is Phase.REPLACED
+        is_done = _run(self.end(displaces=displaces)).phase is Phase.REPLACED
         restore_notes.conclude(self.subject, is_done=is_done, only=only)
         restoring.forget(self.subject)
         return is_done
@@ -131,35 +137,50 @@ def restore(
     and it has the paths that the operator has given up."""
 
     has_succeeded, directory = False, _Directory(subject, require_unused)
-    check = directory.check
 
     def end() -> None:
         nonlocal has_succeeded
-        has_succeeded = directory.settle(plan.places if asked else ())
+        has_succeeded = directory.settle(plan.places if asked else (), displaces=True)
 
     lock(subject)
     manifest, restore_id, lines = subject.find(name), restoring.new_id(), list[str]()
-    safety = restoring.safety_name(restore_id)
-    interrupted = _interrupted(subject, check)
     plan = _plan(subject, manifest, asked, discards=discarded is not None)
-    check({*plan.places, *(interrupted.paths if interrupted else ())})
-    vacant = plan.vacant
-    if interrupted:
-        lines = _complete(subject, interrupted, f"{safety}-{MIXED}", plan, asked)
+    earlier = restore_notes.progress(subject)
+    directory.check({*plan.places, *(earlier.note.paths if earlier.note else ())})
+    if earlier.phase is not Phase.NONE:
+        lines = _end_earlier(directory, earlier, plan, asked)
         plan = _plan(subject, manifest, asked, discards=plan.discards)
-    directory.is_kept = bool(lines) and vacant.isdisjoint(plan.replaced)  # That one may lack a new file (SNAP-3).
     plan.require_confirmed(discarded or ())
-    safety += f"-{MIXED}" * (restore_notes.is_mixed(subject) and not lines)
+    was_mixed = restore_notes.is_mixed(subject)
+    safety = restoring.safety_name(restore_id) + (f"-{MIXED}" if was_mixed else "")
     try:
         with _ending(end):
-            lines += _run(
-                directory.stage(manifest, plan, restore_id, safety, was_mixed=restore_notes.is_mixed(subject))
-            )
-    except ClusterError, OSError:
+            _run(directory.stage(manifest, plan, restore_id, safety, was_mixed=was_mixed))
+    except (ClusterError, OSError) as error:
         if not has_succeeded:  # It goes on after a failure if the former files cannot return.
+            with suppress(ClusterError, OSError):
+                lines += restoring.about_safety(subject, restore_id)
+            if lines:
+                raise ClusterError("\n".join((str(error), *lines))) from None
             raise
-        lines += (f"the snapshot {safety} is made" for each in subject.listing().snapshots if each.name == safety)
-    return Result(plan, [*lines, f"the snapshot {manifest.name} is restored", *[UNENDED] * is_being_restored(subject)])
+    lines += (*restoring.about_safety(subject, restore_id), f"the snapshot {manifest.name} is restored")
+    return Result(plan, [*lines, UNENDED] if is_being_restored(subject) else lines)
+
+
+def _end_earlier(directory: _Directory, earlier: Progress, plan: Plan, asked: Collection[str]) -> list[str]:
+    """Ends an interrupted restore before another one. A guest may have run since, so this never renames a clone over a
+    file. It gives that restore up instead, and the new one keeps the mixed files."""
+    subject, (phase, note) = directory.subject, earlier
+    if note and (isinstance(note, Exchange) or phase in (Phase.CLONING, Phase.REPLACED)):
+        with suppress(restore_notes.Unfinishable):
+            is_done = directory.settle(note.paths, displaces=True)
+            ended = f"the interrupted restore of {note.snapshot} is {'completed' if is_done else 'undone'}"
+            return [*restoring.about_safety(subject, note.id), ended]
+    if note and asked and (others := {*note.paths} - {*plan.places}):
+        raise ClusterError(f"an interrupted restore may have replaced {min(others)} too; restore without --disk")
+    restore_notes.mix(subject, plan.places if note else ())
+    restoring.forget(subject)
+    return []
 
 
 def resume(subject: Subject, require_unused: Callable[[Sequence[Path]], None], tell: Callable[[str], object]) -> None:
@@ -171,19 +192,19 @@ def resume(subject: Subject, require_unused: Callable[[Sequence[Path]], None], t
         return
     directory = _Directory(subject, require_unused)
     try:
-        phase, note = restore_notes.Progress(Phase.NONE) if lock(subject) else restore_notes.progress(subject)
+        phase, note = Progress(Phase.NONE) if lock(subject) else restore_notes.progress(subject)
         if note is None or restore_notes.is_mixed(subject):
             return
         tell(f"the restore of the snapshot {note.snapshot} was interrupted, so this command first ends it")
         if not is_dir(subject.original()) or (
-            isinstance(note, restore_notes.Exchange) and note.former.generation != subject.generation()
+            isinstance(note, Exchange) and note.former.generation != subject.generation()
         ):
             raise ClusterError("its directory was removed since")
         if NEXT[phase].late is Next.COMPARE:
             _require_saved(subject, note, directory.check)
         if all(mark[2] != note.id for mark in subject.restore_marks().values()):  # A note of 0.4.0 has no mark.
             restore_notes.begin(subject, subject.find(note.snapshot), note.id)
-        tell(f"that restore {restore_notes.SENTENCES['done' if directory.settle() else 'undone']}")
+        tell(f"that restore {restore_notes.SENTENCES['done' if directory.settle(displaces=False) else 'undone']}")
     finally:
         subject.unlock()
 
@@ -245,61 +266,3 @@ def _ending(end: Callable[[], None]) -> Iterator[None]:
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
         if child:
             os.waitpid(child, 0)
-
-
-def _interrupted(subject: Subject, check: Callable[[Collection[str]], None]) -> restore_notes.Restore | None:
-    """Returns the note of an interrupted restore whose clones are complete. Any other one is undone."""
-    try:
-        restoring.turn_back(subject, check)
-        if (note := restore_notes.pending(subject)) and note.inodes is not None:
-            return note
-    except restore_notes.Unfinishable:
-        restore_notes.mix(subject)
-    restoring.forget(subject)
-    return None
-
-
-def _complete(
-    subject: Subject, interrupted: restore_notes.Restore, safety: str, plan: Plan, asked: Collection[str]
-) -> list[str]:
-    """Ends an interrupted restore. The snapshot `safety` comes first, because a guest may have run since. Without it,
-    no file is replaced here."""
-    lines = list[str]()
-    try:
-        if not plan.discards:
-            with restoring.explaining_safety():
-                lines += _keep(subject, safety, {*plan.replaced, *interrupted.paths})
-            restoring.complete(subject)
-            restore_notes.conclude(subject, is_done=True, only=interrupted.paths)
-            restoring.forget(subject)
-            return [*lines, f"the interrupted restore of {interrupted.snapshot} is completed"]
-    except (ClusterError, OSError) as error:
-        if not isinstance(error, restore_notes.Unfinishable) and not room.lacks_space(error):
-            raise
-    if asked and (others := {*interrupted.paths} - {*plan.places}):
-        raise ClusterError(f"an interrupted restore may have replaced {min(others)} too; restore without --disk")
-    restore_notes.mix(subject, plan.places)
-    restoring.forget(subject)
-    return lines
-
-
-def _sources(subject: Subject, paths: Collection[str]) -> list[Source]:
-    (datastore,) = subject.mounts
-    return [Source(each, datastore) for each in sorted(paths) if is_file(subject.original(each))]
-
-
-def _title(subject: Subject) -> str:
-    return str(subject.original().relative_to(*subject.mounts.values()))
-
-
-def _keep(subject: Subject, name: str, replaced: Collection[str]) -> list[str]:
-    """Makes a snapshot of the directory. If that fails, for example for too many files, the snapshot gets only those
-    that are replaced, because the others stay anyway."""
-    with suppress(ClusterError, OSError):
-        return take(subject, name, None)
-    if not (sources := _sources(subject, replaced)):
-        return []
-    with closing(Draft(subject, sources, name, None)) as draft:
-        draft.prepare(sources)
-        draft.finish(sources)
-        return [*draft.commit(_title(subject), "each file"), "it has only the files that are replaced"]

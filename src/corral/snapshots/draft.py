@@ -69,13 +69,23 @@ def owners_above(
     return found
 
 
-def _owners_from_top(subject: Subject) -> tuple[Owner, ...]:
+def owners_from_top(subject: Subject) -> tuple[Owner, ...]:
     """Returns the owners of the directory of a subject, and of each one above it on its datastore."""
     top, found = subject.original(), []
     for each in (it for it in (top, *top.parents) if it.is_relative_to(*subject.mounts.values())):
         with opened(each) as descriptor:
             found.append(owner_of(descriptor))
     return tuple(found)
+
+
+def require_possible(subject: Subject, sources: Sequence[Source]) -> None:
+    """Raises ClusterError if no snapshot can have these files."""
+    if len(sources) > FILES_MAX:
+        raise ClusterError(f"it has {len(sources)} files, and a snapshot can have {FILES_MAX}")
+    if not {each.datastore for each in sources}.issubset(subject.locked):
+        raise ClusterError("its files have just changed; try again")
+    if odd := [text for each in sources for text in (each.path, each.named, each.link) if not text.isprintable()]:
+        raise ClusterError(f"the path {odd[0]!a} is no printable UTF-8; rename that file")
 
 
 def protect(descriptor: int) -> None:
@@ -109,6 +119,7 @@ def publish(subject: Subject, manifest: Manifest) -> None:
     try:
         read_manifest(path)
     except (ClusterError, OSError) as error:
+        path.unlink(missing_ok=True)
         raise ClusterError(f"{path} cannot be read back: {error}; see `corral health`") from None
 
 
@@ -154,12 +165,7 @@ class Draft:
 
     def _follow(self, sources: Sequence[Source]) -> None:
         """Opens a clone for each of these files, and closes all others. A program may have replaced a file."""
-        if len(sources) > FILES_MAX:
-            raise ClusterError(f"it has {len(sources)} files, and a snapshot can have {FILES_MAX}")
-        if not {each.datastore for each in sources}.issubset(self._subject.locked):
-            raise ClusterError("its files have just changed; try again")
-        if odd := [text for each in sources for text in (each.path, each.named, each.link) if not text.isprintable()]:
-            raise ClusterError(f"the path {odd[0]!a} is no printable UTF-8; rename that file")
+        require_possible(self._subject, sources)
         for source, clone in list(self._clones.items()):
             if source not in sources or not os.path.samestat(clone.source_status(), self._original(source).lstat()):
                 self._clones.pop(source).close()
@@ -212,7 +218,7 @@ class Draft:
             directories=owners_above(self._subject, items), definition=definition,
             order=next_order(earlier, self.time), omitted=tuple(omitted), series=self._series,
             generation="" if definition else self._subject.generation(),
-            above=() if definition else _owners_from_top(self._subject),
+            above=() if definition else owners_from_top(self._subject),
         )  # fmt: skip
         publish(self._subject, manifest)
         expired = self._subject.prune(self._rule, manifest, self._schedule) if self._rule else []

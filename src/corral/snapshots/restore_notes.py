@@ -50,10 +50,11 @@ class Restore(msgspec.Struct, frozen=True):
 
 
 class Exchange(Restore, frozen=True, kw_only=True):
-    """The note of a restore whose replaced files leave first, for the snapshot `former`. With `was_mixed`, an earlier
+    """The note of a restore whose replaced files leave for the snapshot `former`. With `was_mixed`, an earlier
     restore has left them with different ages. The note has its own first line.
 
-    Any host can make the clones from the snapshot with the id `source`, with `places` and `backing` as for `stage`."""
+    Any host can make the clones from the snapshot with the id `source`, with
+    `places` and `backing` as for `make_clones`."""
 
     former: Manifest
     was_mixed: bool

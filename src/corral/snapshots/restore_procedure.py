@@ -35,12 +35,9 @@ class Procedure(ABC):
         """Raises ClusterError if a program uses one of these files. This blocks."""
 
     @abstractmethod
-    async def keep(self, name: str, plan: Plan) -> list[str]:
-        """Makes a snapshot of the present state from clones, and returns sentences about it."""
-
-    @abstractmethod
-    def describe(self, name: str, plan: Plan) -> Manifest:
-        """Returns the manifest of the present state for files that leave. This blocks."""
+    def describe(self, name: str, plan: Plan, restore_id: str, *, is_cramped: bool) -> Manifest | None:
+        """Returns the manifest for a snapshot `name` of the present state, or None if there is no file. If it
+        `is_cramped`, there is no room for clones that it can do without. This blocks."""
 
     @abstractmethod
     async def replacing(self, restore_id: str) -> None:
@@ -49,62 +46,65 @@ class Procedure(ABC):
     async def stage(
         self, manifest: Manifest, plan: Plan, restore_id: str, name: str, *, was_mixed: bool,
         definition: Definition | None = None,
-    ) -> list[str]:  # fmt: skip
-        """Keeps the present state in the snapshot `name`, and makes the clones that will replace the files. Only if
-        there is no room for both do those files go first. `end` must follow, also after an error."""
-        subject, in_thread, check = self.subject, self._in_thread, partial(self.check, plan.places.values())
-        stage = partial(
-            restoring.stage, subject, manifest, plan.places, restore_id, check=check, definition=definition,
-            backing=plan.moved, vacant=plan.vacant,
-        )  # fmt: skip
+    ) -> None:  # fmt: skip
+        """Makes the clones, and lets the files that they replace leave for the snapshot `name` (SNAP-9). If there is no
+        room for both, those files go first. `end` must follow, also after an error."""
+        subject, in_thread, paths = self.subject, self._in_thread, plan.places.values()
+        check, arguments = partial(in_thread(self.check), paths), (subject, manifest, plan.places, restore_id)
+        clone = partial(restoring.make_clones, *arguments, definition=definition, backing=plan.moved)
+
+        async def leave(*, is_cramped: bool) -> None:
+            if former := await in_thread(self.describe)(name, plan, restore_id, is_cramped=is_cramped):
+                await in_thread(restoring.announce)(
+                    *arguments, former, was_mixed=was_mixed, definition=definition, backing=plan.moved
+                )
+                await self.replacing(restore_id)
+                await in_thread(restoring.leave)(subject, self.check)
+
         await in_thread(restore_notes.begin)(subject, manifest, restore_id)
         try:
-            with restoring.explaining_safety():
-                lines = [] if plan.discards else await self.keep(name, plan)
-            await in_thread(stage)()
-            return lines
+            inodes = await in_thread(clone)()
+            await check()
+            if not plan.discards:
+                await leave(is_cramped=False)
+            await in_thread(restoring.commit)(subject, inodes, plan.vacant if plan.discards else paths)
+            return
         except (ClusterError, OSError) as error:
             if not room.lacks_space(error):
                 raise
+            if NEXT[(await in_thread(restore_notes.progress)(subject)).phase].guarded is Next.COMPLETE:
+                raise  # Only the flush of the note has failed.
             cause = str(error)
-        await in_thread(restoring.forget)(subject)
-        await in_thread(restoring.delete_safety)(subject, name)
+        await in_thread(restoring.withdraw)(subject, displaces=True)
         if not plan.replaced:
             step = "" if plan.discards else room.NO_SAFETY
             raise ClusterError(f"there is no room for the restore: {cause}. Free space{step}")
         await in_thread(room.require_fit)(subject, manifest, plan.places)
-        await in_thread(check)()
-        if not plan.discards:
-            with room.explaining_space(discards=False):
-                former = await in_thread(self.describe)(name, plan)
-                await in_thread(restoring.announce)(
-                    subject, manifest, plan.places, restore_id, former, was_mixed=was_mixed, definition=definition,
-                    backing=plan.moved,
-                )  # fmt: skip
-        await self.replacing(restore_id)
+        await check()
         with room.explaining_space(discards=plan.discards):
             if plan.discards:
+                await self.replacing(restore_id)
                 await in_thread(restoring.discard)(subject, plan.replaced, () if definition else plan.places)
-                stage = partial(stage, vacant=plan.places.values())
             else:
-                await in_thread(restoring.leave)(subject)
-            await in_thread(room.patiently)(subject, plan.places.values(), stage)
-        return [] if plan.discards else [f"the snapshot {name} is made"]
+                await leave(is_cramped=True)
+            inodes = await in_thread(room.patiently)(subject, paths, clone)
+            await in_thread(room.patiently)(subject, paths, partial(restoring.commit, subject, inodes, paths))
 
-    async def end(self, restore_id: str = "") -> Progress:
+    async def end(self, restore_id: str = "", *, displaces: bool) -> Progress:
         """Replaces all files, or leaves all in their former state (SNAP-2). With `restore_id`, only a sound note of
-        that restore counts. The caller must then call `conclude` and `forget`. Raises Unfinishable."""
+        that restore counts. Only an operator's restore `displaces` newcomers (aside.py), because they may be the disks
+        of another guest by now. The caller must then call `conclude` and `forget`. Raises Unfinishable."""
         read = partial(self._in_thread(restore_notes.progress), self.subject)
         found = await read()
         if restore_id and (found.note is None or found.note.id != restore_id):
             return Progress(Phase.NONE)
         if NEXT[found.phase].guarded is Next.TURN_BACK:
-            await self._in_thread(restoring.turn_back)(self.subject, self.check)
+            await self._in_thread(restoring.turn_back)(self.subject, self.check, displaces=displaces)
             found = await read()  # It has gone on if the files cannot return.
         if NEXT[found.phase].guarded is Next.GIVE_UP:
             raise Unfinishable("its note is damaged")
         if NEXT[found.phase].guarded is Next.COMPLETE and found.note:
             await self.replacing(found.note.id)
-            await self._in_thread(restoring.complete)(self.subject)
+            await self._in_thread(restoring.complete)(self.subject, displaces=displaces)
             return Progress(Phase.REPLACED, found.note)
         return found

@@ -1,8 +1,8 @@
 """Replaces the files of a subject by clones of those of a snapshot. All functions block, and need the subject's lock.
 
-The clones are first made beside their places, under hidden names. Everything that can fail for a lack of space happens
-then. A note (restore_notes.py) says whether they are complete, and only renames follow. If there is no room for both
-states, the replaced files go first: `announce` and `leave` set them aside, or `discard` removes them.
+The clones are first made beside their places, under hidden names. `announce` and `leave` then set the replaced files
+aside. `commit` writes into the note (restore_notes.py) that all this is complete, and only renames follow. If there is
+no room for both states, the replaced files leave before the clones are made, or `discard` removes them.
 
 SNAP-2  The next holder of the lock ends an interrupted restore in the former state or in the restored one. Only after
         `discard` may the restore need a repetition. Nothing deletes its snapshot until it has ended.
@@ -12,8 +12,8 @@ import os
 import secrets
 import stat
 import time
-from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import Callable, Collection, Mapping
+from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
 
@@ -58,38 +58,31 @@ def _new_note(
     return Restore(restore_id, manifest.name, tuple(sorted({it.datastore for it in items})), paths, None, definition)
 
 
-def stage(
+def make_clones(
     subject: Subject,
     manifest: Manifest,
     places: Mapping[str, str],
     restore_id: str,
     *,
-    check: Callable[[], None],
     definition: Definition | None = None,
     backing: Mapping[str, str] | None = None,
     origin: Subject | None = None,
-    vacant: Collection[str] = (),
-) -> None:
-    """Makes the clones, which `complete` must then handle, also after an error. `places` maps the path of each item
-    that is wanted to its new path. `backing` has the new name of each backing file that gets one, and `check` can
-    refuse the restore at the last moment. The snapshot belongs to `origin`, if that is given. No snapshot has a file
-    that appears at one of the paths `vacant`, or where one has left, so that is never replaced (SNAP-3)."""
+) -> tuple[int, ...]:
+    """Makes the clones, and returns their inode numbers for `commit`. `complete` must then handle them, also after an
+    error. `places` maps the path of each item that is wanted to its new path. `backing` has the new name of each
+    backing file that gets one. The snapshot belongs to `origin`, if that is given."""
     items = [item for item in manifest.items if item.path in places]
     restore = _new_note(manifest, places, restore_id, definition)
     if (earlier := pending(subject)) is not None:  # It is from `announce`, or from an attempt that has lacked space.
-        assert (earlier.id, earlier.paths) == (restore_id, restore.paths), "SNAP-2"
-        restore = replace(earlier, inodes=None, definition=definition)
+        assert (earlier.id, earlier.paths, earlier.inodes) == (restore_id, restore.paths, None), "SNAP-2"
+        restore = replace(earlier, definition=definition)
     paths, make_directory = restore.paths, _directory_maker(subject, manifest, restore_id)
-    write_durably(note := subject.place(manifest.datastore) / NOTE, encode(restore))
+    write_durably(subject.place(manifest.datastore) / NOTE, encode(restore))
     _remove_clones(subject, restore)
-    inodes, vacant = [], {*vacant}
-    if isinstance(restore, Exchange):
-        vacant |= {*paths} - aside.cloned(subject, restore.former)
+    inodes = []
     for index, item in enumerate(items):
         with subject.pinned(paths[index], make_directory) as place:
             _require_replaceable(place)
-            if not lexists(place):
-                vacant.add(paths[index])
             source = (origin or subject).path_of(manifest, item)
             with Clone(source, hidden := place.beside(restore.hidden(index)), private=True) as clone:
                 clone.finish()
@@ -107,10 +100,23 @@ def stage(
                     history.rewind_images(definition.xml, dict.fromkeys(names, f"/proc/self/fd/{descriptor}"))
                 give(descriptor, item.owner)
         inodes.append(made.st_ino)
-    check()
+    return tuple(inodes)
+
+
+def commit(subject: Subject, inodes: tuple[int, ...], vacant: Collection[str] = ()) -> None:
+    """Notes that the clones are complete, so that any holder of the lock gives them their names (SNAP-2). No snapshot
+    has a file that appears at one of the paths `vacant`, so that is never replaced (SNAP-3). If files have left, these
+    are all paths that had none."""
+    note = pending(subject)
+    assert note is not None, "SNAP-2"
+    if isinstance(note, Exchange):
+        vacant = {*note.paths} - {each.path for each in note.former.items}
+        empty = {*note.paths} - aside.staying(subject, note.former, note.paths)
+    else:
+        empty = {*vacant, *(each for each in note.paths if not lexists(subject.original(each)))}
     for path in filter(lexists, map(subject.original, sorted(vacant))):
         raise ClusterError(f"another program has made {path} meanwhile, and it is not replaced; try again")
-    write_durably(note, encode(replace(restore, inodes=tuple(inodes), vacant=tuple(sorted(vacant)))))  # SNAP-2
+    write_durably(notes(subject)[0], encode(replace(note, inodes=inodes, vacant=tuple(sorted(empty)))))
 
 
 def _require_replaceable(place: Pinned) -> None:
@@ -132,7 +138,7 @@ def require_whole(subject: Subject, manifest: Manifest, places: Mapping[str, str
             _require_replaceable(place)
 
 
-# --- a restore without room for two states
+# --- the replaced files
 
 
 def announce(
@@ -147,7 +153,7 @@ def announce(
     backing: Mapping[str, str] | None = None,
 ) -> None:
     """Writes the note that lets any holder of the lock call `turn_back`. `former` comes from `aside.describe`, and the
-    other arguments are those of `stage`."""
+    other arguments are those of `make_clones`."""
     plain = _new_note(manifest, places, restore_id)
     datastores = tuple(sorted({*plain.datastores, *former.datastores}))
     note = Exchange(
@@ -157,20 +163,20 @@ def announce(
     write_durably(subject.place(manifest.datastore) / NOTE, encode(note))
 
 
-def leave(subject: Subject) -> None:
-    """Sets the files aside that the announced restore replaces. `stage` must follow."""
+def leave(subject: Subject, check: Callable[[Collection[str]], None]) -> None:
+    """Sets the files aside that the announced restore replaces. `check` then refuses those that a program uses."""
     note = pending(subject)
     assert isinstance(note, Exchange), "SNAP-2"
-    aside.leave(subject, note.former, note.paths)
+    aside.leave(subject, note.former, note.paths, check)
 
 
-def turn_back(subject: Subject, check: Callable[[Collection[str]], None]) -> None:
+def turn_back(subject: Subject, check: Callable[[Collection[str]], None], *, displaces: bool = False) -> None:
     """Calls `withdraw` for a restore whose clones are not complete. Files that have left cannot return into an exceeded
     quota, so this then makes the clones instead, and `complete` must follow. `check` can refuse to replace paths."""
     if (note := pending(subject)) is None or note.inodes is not None:
         return
     try:
-        withdraw(subject)
+        withdraw(subject, displaces=displaces)
         return
     except ClusterError as error:
         if not isinstance(note, Exchange) or not lacks_space(error):
@@ -179,18 +185,17 @@ def turn_back(subject: Subject, check: Callable[[Collection[str]], None]) -> Non
     try:
         require_whole(subject, manifest := subject.find(note.source), note.places)
         check(note.paths)
-        leave(subject)
+        leave(subject, check)
         clone = partial(
-            stage, subject, manifest, note.places, note.id, check=partial(check, note.paths),
-            definition=note.definition, backing=note.backing,
-        )  # fmt: skip
-        patiently(subject, note.paths, clone)
+            make_clones, subject, manifest, note.places, note.id, definition=note.definition, backing=note.backing
+        )
+        patiently(subject, note.paths, partial(commit, subject, patiently(subject, note.paths, clone)))
     except (ClusterError, OSError) as error:
         raise ClusterError(f"{refusal}. The restore cannot go on either: {error}") from None
 
 
 def discard(subject: Subject, paths: Collection[str], places: Collection[str] = ()) -> None:
-    """Marks the subject as mixed, and removes the files `paths`, which a restore replaces. `stage` must follow.
+    """Marks the subject as mixed, and removes the files `paths`, which a restore replaces.
 
     `places` has all paths of that restore, also those without a file. The mark names these if they are given, because a
     repetition has the same `places`, but finds fewer files to remove."""
@@ -204,9 +209,9 @@ def discard(subject: Subject, paths: Collection[str], places: Collection[str] = 
 # --- the end
 
 
-def complete(subject: Subject) -> Restore | None:
+def complete(subject: Subject, *, displaces: bool = False) -> Restore | None:
     """Replaces the files and returns the note, if all clones are complete. The caller must then call `forget`.
-    Otherwise this removes the clones and the note. Raises Unfinishable."""
+    Otherwise this removes the clones and the note. `displaces` is that of `aside.enter`. Raises Unfinishable."""
     if (restore := pending(subject)) is None:
         return None
     for datastore in restore.datastores:
@@ -214,24 +219,34 @@ def complete(subject: Subject) -> Restore | None:
     if restore.inodes is None:
         forget(subject)
         return None
-    if isinstance(restore, Exchange):
-        aside.seal(subject, restore.former)
+    former, obstacles = restore.former if isinstance(restore, Exchange) else None, list[str]()
     with ExitStack() as pins:
         renames = {}
         for index, (path, inode) in enumerate(zip(restore.paths, restore.inodes, strict=True)):
             try:
                 place = pins.enter_context(subject.pinned(path))
-                if lexists(hidden := place.beside(restore.hidden(index))):
-                    renames[path] = hidden, place
-                is_there = os.lstat(hidden if path in renames else place).st_ino == inode
+                is_hidden = lexists(hidden := place.beside(restore.hidden(index)))
+                is_there = os.lstat(hidden if is_hidden else place).st_ino == inode
             except FileNotFoundError, ClusterError:
                 is_there = False
             if not is_there:
-                raise Unfinishable(f"the new {subject.original(path)} was removed")
-            if path in renames and path in restore.vacant and lexists(place):  # SNAP-3
-                raise Unfinishable(f"another program has made {place} meanwhile")
-        for path, (hidden, place) in renames.items():
-            (rename_exclusively if path in restore.vacant else os.rename)(hidden, place)
+                obstacles.append(f"the new {subject.original(path)} was removed")
+            elif is_hidden and not former and path in restore.vacant and lexists(place):  # SNAP-3
+                obstacles.append(f"another program has made {place} meanwhile")
+            elif is_hidden:
+                renames[path] = hidden, place
+        # An obstacle stops no other rename if files have left, because their places would stay empty.
+        for path, (hidden, place) in renames.items() if former or not obstacles else ():
+            if path not in restore.vacant and (not former or aside.has_other_name(place)):
+                os.rename(hidden, place)
+            elif not former:
+                rename_exclusively(hidden, place)
+            elif not aside.enter(subject, former, path, hidden, place, displaces=displaces):
+                obstacles.append(f"another program has made {place} meanwhile")
+    if former:
+        aside.seal(subject, former)
+    if obstacles:
+        raise Unfinishable(obstacles[0])
     _sync_directories(subject, restore)
     return restore
 
@@ -250,9 +265,9 @@ def _remove_clones(subject: Subject, restore: Restore) -> None:
                 sync(place.directory)  # The note may be on another datastore, and must not go first.
 
 
-def withdraw(subject: Subject) -> None:
+def withdraw(subject: Subject, *, displaces: bool = False) -> None:
     """Removes any clone that has not replaced its file. Unless all clones were complete, the files that have left
-    return. The note stays."""
+    return. The note stays. `displaces` is that of `aside.enter`."""
     restore = None
     with suppress(Unfinishable):
         restore = pending(subject)
@@ -263,7 +278,8 @@ def withdraw(subject: Subject) -> None:
     elif isinstance(restore, Exchange):
         make_directory = _directory_maker(subject, restore.former, restore.id)
         try:
-            patiently(subject, restore.paths, partial(aside.bring_back, subject, restore.former, make_directory))
+            bring_back = partial(aside.bring_back, subject, restore.former, make_directory, displaces=displaces)
+            patiently(subject, restore.paths, bring_back)
         except OSError as error:
             if not lacks_space(error):
                 raise
@@ -290,21 +306,7 @@ def safety_name(restore_id: str) -> str:
     return BEFORE_RESTORE + restore_id
 
 
-def delete_safety(subject: Subject, name: str) -> None:
-    """Deletes the snapshot before a restore that has replaced no file, if it exists."""
-    for each in subject.listing().snapshots:
-        if each.name == name:
-            subject.delete(each.id)
-
-
-@contextmanager
-def explaining_safety() -> Iterator[None]:
-    """Adds the next step to an error of the snapshot before a restore."""
-    try:
-        yield
-    except (ClusterError, OSError) as error:
-        if lacks_space(error):
-            raise
-        raise ClusterError(
-            f"its present state cannot be kept: {error}. If a file is damaged, move it away, or use --discard"
-        ) from None
+def about_safety(subject: Subject, restore_id: str) -> list[str]:
+    """Returns sentences about the snapshots that a restore has made."""
+    made = (each for each in subject.listing().snapshots if each.name.startswith(safety_name(restore_id)))
+    return [line for each in made for line in (f"the snapshot {each.name} is made", *each.remarks)]

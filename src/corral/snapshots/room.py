@@ -73,15 +73,14 @@ def _room_in_quota(top: Path, unit: Unit) -> int:
     return min(0, limit - sum(uses.values()))
 
 
-def patiently(subject: Subject, paths: Iterable[str], action: Callable[[], object]) -> None:
+def patiently[T](subject: Subject, paths: Iterable[str], action: Callable[[], T]) -> T:
     """Repeats an action that lacks space while more becomes free at these paths, because removed files are freed in
     the background."""
     watched, most = [*{os.path.dirname(each): each for each in paths}.values()], -1
     began = grown = time.monotonic()
     while True:
         try:
-            action()
-            return
+            return action()
         except (ClusterError, OSError) as error:
             if not lacks_space(error) or time.monotonic() > min(grown + SPACE_S, began + SPACE_MAX_S):
                 raise

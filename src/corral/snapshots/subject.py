@@ -176,6 +176,10 @@ class Subject:
         """Returns the file of the subject for the path of an item. Use `pinned` to read or to change it."""
         return Path(*self._locate(path))
 
+    def path_to(self, datastore: str, file: Path) -> str:
+        """Returns the argument for which `original` returns this file."""
+        return str(file if self._base is not None else datastore / file.relative_to(self.mountpoint(datastore)))
+
     @contextmanager
     def pinned(self, path: str, missing: Callable[[Pinned], None] | None = None) -> Iterator[Pinned]:
         """Finds the place of an item without following a link, because its directories may belong to a user. It calls

@@ -1,11 +1,12 @@
 """The images in snapshots and all that a snapshot leaves out, on a real mount and with the released version."""
 
 import asyncio
+import fcntl
 import os
 import shutil
 import subprocess
 import sys
-from contextlib import closing
+from contextlib import closing, nullcontext
 from itertools import count
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
@@ -16,11 +17,11 @@ from msgspec.structs import replace
 from corral import ClusterError
 from corral.guests import hook
 from corral.guests.adapters import images
-from corral.guests.adapters.guestfiles import GuestFiles
+from corral.guests.adapters.guestfiles import FLOCK, GuestFiles
 from corral.guests.adapters.placing import Placing
 from corral.guests.pure.records import Guest as Record
 from corral.guests.pure.records import Restoring
-from corral.guests.serving.restores import GuestRestores
+from corral.guests.serving.restores import GuestRestores, _Guest
 from corral.snapshots import aside, directories, qcow2, restore_plan, restoring
 from corral.snapshots.definition import parse
 from corral.snapshots.draft import Draft
@@ -101,10 +102,10 @@ class Guest:
 
     def restore(self, manifest, places, moved=None):
         self.subject.lock()
-        restoring.stage(
-            self.subject, manifest, places, "id", check=lambda: None, definition=manifest.definition,
-            backing=moved,
-        )  # fmt: skip
+        inodes = restoring.make_clones(
+            self.subject, manifest, places, "id", definition=manifest.definition, backing=moved
+        )
+        restoring.commit(self.subject, inodes)
         note = restoring.complete(self.subject)
         restoring.forget(self.subject)
         self.subject.unlock()
@@ -155,7 +156,7 @@ def test_a_file_that_appears_during_an_interrupted_restore_is_not_replaced(top, 
     subject, manifest, intent = guest.subject, guest.manifest, Restoring("id", ("data",), is_new=is_new)
     guest.disk.unlink()
     subject.lock()
-    restoring.stage(subject, manifest, places, "id", check=lambda: None, definition=manifest.definition)
+    restoring.commit(subject, restoring.make_clones(subject, manifest, places, "id", definition=manifest.definition))
     guest.disk.write_text("the image of another guest")
     if is_new:
         assert (guest.settle(intent), os.listdir(guest.disk.parent)) == (None, ["disk"]), "SNAP-3"
@@ -182,7 +183,7 @@ def test_a_kept_disk_loses_its_bitmaps_and_no_doubt_about_its_base(top, monkeypa
     plan = placing.plan(manifest, known, present=present, others=[], mark="id", asked=["vda"])
     subject.lock()
     new = placing.restored(manifest, plan, known, "id")
-    restoring.stage(subject, manifest, plan.places, "id", check=lambda: None, definition=new)
+    restoring.commit(subject, restoring.make_clones(subject, manifest, plan.places, "id", definition=new))
     others = [parse(XML.replace(UUID, UUID[::-1]).format(kept))] * (user == "other guest")
     record = guest.settle(Restoring("id", ("data", "more")), others)
     subject.unlock()
@@ -197,7 +198,7 @@ def test_a_file_that_has_left_does_not_give_way_to_another_one(top, monkeypatch)
     subject.lock()
     former = aside.describe(subject, guest.files.sources(known), "former", "web", "off", known)
     restoring.announce(subject, guest.manifest, places, "id", former, was_mixed=False)
-    restoring.leave(subject)
+    restoring.leave(subject, lambda _: None)
     guest.disk.write_text("the image of another guest")
     with pytest.raises(ClusterError, match=f"another program has made {guest.disk}.*move the new file away"):
         guest.settle(intent)
@@ -205,6 +206,28 @@ def test_a_file_that_has_left_does_not_give_way_to_another_one(top, monkeypatch)
     guest.disk.unlink()
     assert (guest.settle(intent).restoring, io(guest.disk, "read -P 3 4k 4k")) == (None, True), "SNAP-2"
     subject.unlock()
+
+
+@pytest.mark.parametrize("is_locked", [False, True])
+def test_a_guest_keeps_a_write_that_comes_while_its_disk_leaves(top, monkeypatch, is_locked):
+    async def replacing(*_):
+        assert io(guest.disk, "write -P 3 4k 4k")
+        if is_locked:
+            fcntl.fcntl(disk, fcntl.F_OFD_SETLK, FLOCK.pack(fcntl.F_RDLCK, os.SEEK_SET, 100, 1, 0))
+
+    guest = Guest(top, monkeypatch)
+    subject, known, present = guest.subject, guest.manifest.definition, guest.files.sources(guest.manifest.definition)
+    plan = Placing(guest.files).plan(guest.manifest, known, present=present, others=(), mark="id")
+    work = SimpleNamespace(subject=subject, files=guest.files, in_thread=lambda it: AsyncMock(side_effect=it))
+    procedure = _Guest(Mock(change=replacing), work, Record(known, 0, 0), present)
+    subject.lock()
+    refusal = pytest.raises(ClusterError, match=f"a program uses {guest.disk};") if is_locked else nullcontext()
+    with guest.disk.open("rb") as disk, refusal:
+        asyncio.run(procedure.stage(guest.manifest, plan, "id", "former", was_mixed=False, definition=known))
+    assert guest.settle(Restoring("id", ("data", "more"), is_replacing=True)).restoring is None
+    subject.unlock()
+    files = [guest.disk, *(subject.path_of(it, it.items[0]) for it in subject.listing().snapshots[1:])]
+    assert [io(each, "read -P 3 4k 4k") for each in files] == ([True] if is_locked else [False, True]), "SNAP-9"
 
 
 def test_the_files_that_leave_for_a_lack_of_room_make_a_snapshot_like_any_other(top, monkeypatch):
@@ -215,7 +238,7 @@ def test_the_files_that_leave_for_a_lack_of_room_make_a_snapshot_like_any_other(
     (subject.place("data") / "tally").unlink()
     former = aside.describe(subject, guest.files.sources(known), "former", "web", "off", known)
     restoring.announce(subject, guest.manifest, places, "id", former, was_mixed=False)
-    restoring.leave(subject)
+    restoring.leave(subject, lambda _: None)
     guest.restore(guest.manifest, places)
     assert io(guest.base, "write -P 2 0 4k")
     assert (subject.place("data") / "tally").exists()

@@ -136,7 +136,9 @@ class Sites:
         plan = self.plan(manifest := self.store(point, *asked, **options), asked)
         self.known = Placing(self.files).restored(manifest, plan, self.known)
         self.subject.lock()
-        restoring.stage(self.subject, manifest, plan.places, "id", check=lambda: None, backing=plan.moved)
+        restoring.commit(
+            self.subject, restoring.make_clones(self.subject, manifest, plan.places, "id", backing=plan.moved)
+        )
         restoring.complete(self.subject)
         restoring.forget(self.subject)
         self.subject.unlock()

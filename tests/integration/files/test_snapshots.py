@@ -12,7 +12,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from functools import partial
-from itertools import count
+from itertools import count, product
 from pathlib import Path
 from random import Random
 from unittest.mock import Mock
@@ -44,6 +44,7 @@ from corral.snapshots.replicas.receiver import COPIES
 from corral.snapshots.replicas.sender import Sender
 from corral.snapshots.subject import Subject
 from tests.integration.commands import command
+from tests.integration.files.programs import Programs
 from tests.support.forms import sized
 from tests.support.guests.files import is_killed_at
 from tests.support.guests.replicas import files_of, points_of
@@ -283,17 +284,19 @@ def test_a_snapshot_that_could_not_be_read_is_not_made(images, monkeypatch):
     images.fill(b"2")
     os.setxattr(images.path() / "small", "user.large", bytes(3000))
     monkeypatch.setattr(draft, "MANIFEST_MAX", 3000)
-    with pytest.raises(corral.ClusterError, match="extended attributes .* of small"):
+    with pytest.raises(corral.ClusterError, match=r"extended attributes .* of small"):
         directories.create(subject, "second", None, "", "")
-    with pytest.raises(corral.ClusterError, match="cannot be kept.*extended attributes"):
+    with pytest.raises(corral.ClusterError, match=r"cannot be kept.*extended attributes"):
         directory_restore.restore(subject, "first", lambda _: None)
     assert (images.bytes(), len(subject.manifests())) == ({"2"}, 1), "SNAP-1"
     monkeypatch.undo()
     monkeypatch.setattr(draft, "write_durably", lambda path, content: path.write_bytes(content[:-2]))
     with pytest.raises(corral.ClusterError, match="cannot be read back"):
         directory_restore.restore(subject, "first", lambda _: None)
+    with pytest.raises(corral.ClusterError, match="cannot be read back"):
+        directories.create(subject, "second", None, "", "")
     subject.unlock()
-    assert images.bytes() == {"2"}, "SNAP-1"
+    assert (images.bytes(), len(subject.manifests())) == ({"2"}, 1), "SNAP-1"
 
 
 def test_each_name_is_in_the_snapshot_or_is_refused(images):
@@ -340,27 +343,22 @@ def test_no_link_of_a_user_leads_to_other_files(images, monkeypatch):
 
 @pytest.mark.parametrize("can_finish", [True, False])
 def test_a_repeated_restore_keeps_later_writes_and_never_hides_a_mix(images, lost_host, monkeypatch, can_finish):
-    def interrupted(step):
-        with monkeypatch.context() as patch:
-            patch.setattr(restoring, step, Mock(side_effect=KeyboardInterrupt))
-            with pytest.raises(KeyboardInterrupt):
-                directory_restore.restore(subject, "first", lambda _: None)
-
-    directories.create(subject := images.subject(), "first", None, "", "")
-    interrupted("complete")
-    next(images.path().glob(".corral-*-0")).rename(images.path() / FILES[0])
-    images.fill(b"2")
+    subject = lose_the_host_after_a_rename(images, monkeypatch)
+    images.fill(b"3")
     if not can_finish:
         next(images.path().glob(".corral-*")).unlink()
         for discarded in (None, FILES):
             with pytest.raises(corral.ClusterError, match="without --disk"):
                 directory_restore.restore(subject, "first", lambda _: None, FILES[:1], discarded)
-        interrupted("stage")
+        with monkeypatch.context() as patch, suppress(KeyboardInterrupt):
+            patch.setattr(restoring, "make_clones", Mock(side_effect=KeyboardInterrupt))
+            directory_restore.restore(subject, "first", lambda _: None)
     assert directories.is_being_restored(subject)
     directory_restore.restore(subject, "first", lambda _: None)
     subject.unlock()
-    safety = subject.listing().snapshots[-1]
-    assert {subject.path_of(safety, item).read_bytes()[:1] for item in safety.items} == {b"2"}
+    safeties = subject.listing().snapshots[1:]
+    kept = {(it.path, subject.path_of(each, it).read_bytes()[:1]) for each in safeties for it in each.items}
+    assert kept >= set(product(FILES, (b"2", b"3"))), "SNAP-9"
     assert (images.bytes(), directories.is_being_restored(subject)) == ({"1"}, False)
 
 
@@ -428,17 +426,18 @@ def test_a_restore_is_killed_at_each_step(images, lost_host):
     directories.create(subject := images.subject(), "first", None, "", "")
     subject.unlock()
     mixed = 0
-    for step in count():
+    for step in count(0, sized(2, 1)):
         images.fill(b"2")
         was_killed = is_killed_at(step, lambda: directory_restore.restore(images.subject(), "first", lambda _: None))
         state = listed_state(images)
         assert state == state_by_content(images), "SNAP-2"
         if state == "mixed":
+            ended = "done" if restore_notes.pending(subject).inodes else "undone"
             if (mixed := mixed + 1) == 1:
                 images.run("list", node=2)
             else:
                 directory_restore.resume(images.subject(2), lambda _: None, print)
-            assert listed_state(images) == state_by_content(images) == "done", "SNAP-2"
+            assert listed_state(images) == state_by_content(images) == ended, "SNAP-2"
             subject.lock()
         else:
             directories.create(subject, "", None, "", "")
@@ -448,7 +447,7 @@ def test_a_restore_is_killed_at_each_step(images, lost_host):
         assert not [*images.path().rglob(".*")]
         if not was_killed:
             break
-    assert (mixed, images.bytes()) == (2, {"1"})
+    assert (mixed > 5, images.bytes()) == (True, {"1"})
 
 
 @caught_by("SNAP-2", test_a_restore_is_killed_at_each_step)
@@ -457,15 +456,37 @@ def test_plant_an_interrupted_restore_is_dropped(monkeypatch):
     source.rewrite(monkeypatch, restoring, "complete", "restore.inodes is None", begun)
 
 
-def lose_the_host_after_a_rename(images, monkeypatch, discarded=None):
+def lose_the_host_after_a_rename(images, monkeypatch, discarded=None, *, is_released=False):
+    """Version 0.5.0 has made a snapshot of clones first, and has left the files in their places."""
     directories.create(subject := images.subject(), "first", None, "", "")
     images.fill(b"2")
-    with monkeypatch.context() as patch, suppress(KeyboardInterrupt):
-        patch.setattr(restoring, "complete", Mock(side_effect=KeyboardInterrupt))
-        directory_restore.restore(subject, "first", lambda _: None, (), discarded)
+    if is_released:
+        restore_notes.begin(subject, manifest := subject.find("first"), restore_id := restoring.new_id())
+        directories.take(subject, restoring.safety_name(restore_id), None)
+        restoring.commit(subject, restoring.make_clones(subject, manifest, {it: it for it in FILES}, restore_id))
+        os.link(subject.place("home") / "lock", subject.place("home") / "staged")
+    else:
+        with monkeypatch.context() as patch, suppress(KeyboardInterrupt):
+            patch.setattr(restoring, "complete", Mock(side_effect=KeyboardInterrupt))
+            directory_restore.restore(subject, "first", lambda _: None, (), discarded)
     subject.unlock()
     next(images.path().glob(".corral-*-0")).rename(images.path() / FILES[0])
     return subject
+
+
+@pytest.mark.parametrize("is_written", [False, True])
+def test_a_restore_of_the_previous_release_is_finished(images, monkeypatch, is_written):
+    subject = lose_the_host_after_a_rename(images, monkeypatch, is_released=True)
+    if is_written:
+        (images.path() / "small").write_bytes(b"3")
+        directory_restore.restore(subject, "first", lambda _: None)
+        subject.unlock()
+        safety = subject.listing().snapshots[-1]
+        assert (safety.name[-6:], content_of(subject, safety)) == ("-mixed", {b"1", b"2", b"3"}), "SNAP-9"
+    else:
+        directory_restore.resume(subject, lambda _: None, print)
+    assert (images.bytes(), listed_state(images)) == ({"1"}, "done"), "SNAP-2"
+    assert not (subject.place("home") / "staged").exists()
 
 
 @pytest.mark.parametrize("discarded", [None, FILES[:2]])
@@ -475,7 +496,7 @@ def test_a_repetition_loses_no_file_that_appears_while_it_ends_the_restore(image
         if not small.exists():
             small.write_text("3")
 
-    subject = lose_the_host_after_a_rename(images, monkeypatch)
+    subject = lose_the_host_after_a_rename(images, monkeypatch, is_released=True)
     for each in (small := images.path() / FILES[2], *images.path().glob(".corral-*-2")):
         each.unlink()
     monkeypatch.setattr(restoring, "forget", forget)
@@ -498,7 +519,7 @@ def test_the_next_command_says_how_it_ends_a_restore_without_marks(images, lost_
 
 @pytest.mark.parametrize("use", ["open", "written", "shortened", "discarded"])
 def test_the_next_command_replaces_no_file_that_a_guest_has_used_since(images, lost_host, monkeypatch, use):
-    lose_the_host_after_a_rename(images, monkeypatch, FILES if use == "discarded" else None)
+    lose_the_host_after_a_rename(images, monkeypatch, FILES, is_released=use != "discarded")
     with (disk := images.path() / FILES[1]).open("r+b", 0) as file:
         if use == "written":
             os.pwrite(file.fileno(), b"3", MIB // 2)
@@ -522,7 +543,7 @@ def test_a_guest_that_starts_during_the_comparison_keeps_its_files(images, lost_
                 guest.close()
         return is_equal(file, place, clone)
 
-    lose_the_host_after_a_rename(images, monkeypatch)
+    lose_the_host_after_a_rename(images, monkeypatch, is_released=True)
     inode, socket = (disk := images.path() / FILES[1]).stat().st_ino, str(images.mounted.layout.node(2).socket)
     monkeypatch.setattr(directory_restore, "_is_equal", is_equal)
     with ExitStack() as files, pytest.raises(corral.ClusterError, match=use):
@@ -629,16 +650,15 @@ def cramped(images, monkeypatch):
     """Yields the subject of a directory whose quota has room for one state. The first order of a restore fails at
     once, which saves its waits."""
 
-    def stage(subject, *arguments, stage=restoring.stage, **named):
+    def make_clones(subject, *arguments, make_clones=restoring.make_clones, **named):
         if subject.original("a.raw").exists():
             raise OSError(errno.EDQUOT, "Disk quota exceeded")
-        stage(subject, *arguments, **named)
+        return make_clones(subject, *arguments, **named)
 
     directories.create(subject := images.subject(), "first", None, "", "")
     subject.unlock()
     limit(images, "2500K")
-    monkeypatch.setattr(restoring, "stage", stage)
-    monkeypatch.setattr(directory_restore, "_keep", lambda *_: [])
+    monkeypatch.setattr(restoring, "make_clones", make_clones)
     yield subject
     subject.unlock()
 
@@ -788,8 +808,7 @@ def test_no_file_leaves_an_exceeded_quota_unless_the_restored_ones_fit(images, m
 def test_a_note_that_outlasts_its_restore_does_not_hide_the_result(images):
     directories.create(subject := images.subject(), "first", None, "", "")
     restore_notes.begin(subject, manifest := subject.find("first"), "id")
-    with pytest.raises(KeyboardInterrupt):
-        restoring.stage(subject, manifest, {"small": "small"}, "id", check=Mock(side_effect=KeyboardInterrupt))
+    restoring.make_clones(subject, manifest, {"small": "small"}, "id")
     restoring.turn_back(subject, lambda _: None)
     restore_notes.conclude(subject, is_done=False)
     subject.unlock()
@@ -846,21 +865,108 @@ def test_the_files_return_if_the_clones_lack_space(images, cramped, monkeypatch)
     assert (images.bytes(), state_of(cramped), len(cramped.manifests())) == ({"2"}, "undone", 1)
 
 
-@pytest.mark.parametrize("way", ["is missing", "has left", "is discarded"])
+@pytest.mark.parametrize("way", ["is missing", "is discarded"])
 def test_a_file_that_appears_before_its_clone_is_not_replaced(images, cramped, monkeypatch, way):
-    def stage(*arguments, stage=restoring.stage, **named):
+    def make_clones(*arguments, make_clones=restoring.make_clones, **named):
         if not (images.path() / "a.raw").exists():
             (images.path() / "small").write_text("another guest")
-        stage(*arguments, **named)
+        return make_clones(*arguments, **named)
 
     for name in ("a.raw", "small") if way == "is missing" else ():
         (images.path() / name).unlink()
     limit(images, "9M")
-    monkeypatch.setattr(restoring, "stage", stage)
+    monkeypatch.setattr(restoring, "make_clones", make_clones)
     with pytest.raises(corral.ClusterError, match="another program has made"):
         directory_restore.restore(cramped, "first", lambda _: None, (), FILES if way == "is discarded" else None)
     assert (images.path() / "small").read_text() == "another guest", "SNAP-3"
+    assert (images.path() / "below/b.raw").exists() == (way == "is missing")
     assert not [*images.path().rglob(".*")]
+
+
+def test_the_files_return_if_a_node_has_opened_one_just_before_it_left(images, monkeypatch):
+    def leave(*arguments, leave=restoring.leave):
+        with (images.path(2) / "a.raw").open("r+b"):
+            leave(*arguments)
+
+    def check(paths):
+        if not (images.path() / "small").exists():
+            (images.path(2) / "small").write_text("3")
+        require_unused(str(images.mounted.layout.node(1).socket), paths)
+
+    directories.create(subject := images.subject(), "first", None, "", "")
+    images.fill(b"2")
+    monkeypatch.setattr(restoring, "leave", leave)
+    with pytest.raises(corral.ClusterError) as refusal:
+        directory_restore.restore(subject, "first", check)
+    subject.unlock()
+    _, further = subject.listing().snapshots
+    assert f"on node 2 has {images.path()}/a.raw open; end it first\nthe snapshot {further.name}" in str(refusal.value)
+    assert (images.bytes(), listed_state(images), content_of(subject, further)) == ({"2"}, "undone", {b"3"}), "SNAP-9"
+
+
+@pytest.mark.parametrize("has_quota", [False, True])
+def test_a_file_whose_names_are_all_replaced_leaves_or_is_refused(images, has_quota):
+    os.link(images.path() / "small", images.path() / "twin")
+    directories.create(subject := images.subject(), "first", None, "", "")
+    images.fill(b"2")
+    if has_quota:
+        limit(images, "9M")
+    with pytest.raises(corral.ClusterError, match="cannot leave the quota") if has_quota else nullcontext():
+        directory_restore.restore(subject, "first", lambda _: None)
+    subject.unlock()
+    kept = [content_of(subject, each) for each in subject.listing().snapshots[1:]]
+    assert (images.bytes(), kept) == (({"2"}, []) if has_quota else ({"1"}, [{b"2"}])), "SNAP-9"
+
+
+def test_no_synced_change_is_lost_during_snapshots_restores_and_kills(images, lost_host, monkeypatch, tmp_path):
+    def make_clones(*arguments, make_clones=restoring.make_clones, **named):
+        if lacks_room:
+            raise lacks_room.pop()
+        return make_clones(*arguments, **named)
+
+    def lost():
+        """Only the snapshots of restores count. Files that have left count until the restore has ended."""
+        kept = [it for top in (images.path(2), *aside.directories_of(subject)) for it in top.rglob("*") if it.is_file()]
+        for each in (it for it in subject.listing().snapshots if it.is_discarded):
+            kept += (subject.path_of(each, item) for item in each.items)
+        return {*log.read_bytes().split()} - {line for each in kept for line in each.read_bytes().split()}
+
+    monkeypatch.setattr(restoring, "make_clones", make_clones)
+    (log := tmp_path / "synced").touch()
+    subject, restores = images.subject(2), 0
+    for seed in range(sized(2, 60)):
+        rng, lacks_room = Random(seed), []
+        programs = Programs(rng, [images.path(1), images.path(2)], FILES, log)
+        for each in images.path().glob("?" * 12):
+            each.unlink()
+        for name in FILES:
+            (images.path() / name).write_bytes(b"1")
+        log.write_bytes(b"")
+        directories.create(subject, "first", None, "", "")
+        subject.unlock()
+        for _ in range(8):
+            here, asked = images.subject(rng.choice((1, 2))), rng.choice(((), (), FILES[:1], FILES[1:]))
+            restore = partial(directory_restore.restore, here, "first", programs.require_unused, asked)
+            resume = partial(directory_restore.resume, here, programs.require_unused, print)
+            command = rng.choice(
+                (restore, restore, restore, resume, partial(directories.create, here, "", None, "", ""))
+            )
+            lacks_room[:] = [OSError(errno.ENOSPC, "No space left on device")] if rng.random() < 0.3 else []
+            restores += programs.during(command, rng.choice((0, rng.randint(1, 50)))) and command is restore
+            assert not lost(), f"SNAP-9: seed {seed}"
+        lacks_room.clear()
+        directory_restore.restore(subject, "first", lambda _: None)
+        assert (images.bytes(), aside.directories_of(subject), lost()) == ({"1"}, [], set()), f"SNAP-9: seed {seed}"
+        for each in subject.listing().snapshots:
+            assert all(subject.path_of(each, it).stat().st_size == it.size for it in each.items), f"SNAP-1: seed {seed}"
+        subject.delete(*subject.manifests())
+        subject.unlock()
+    assert restores > seed
+
+
+@caught_by("SNAP-9", test_no_synced_change_is_lost_during_snapshots_restores_and_kills)
+def test_plant_a_restore_removes_a_file_that_appears_where_one_has_left(monkeypatch):
+    source.rewrite(monkeypatch, aside, "enter", "_take(place, kept)", "os.unlink(place)")
 
 
 def test_a_discard_removes_no_file_that_has_appeared_since_its_plan(images, cramped, monkeypatch):

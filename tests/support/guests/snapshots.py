@@ -33,8 +33,8 @@ from tests.support.guests.stories import runs_within
 # An exceeded quota has room as with LEFT, but not for the return of the former files.
 ROOMS = BOTH, LEFT, EXCEEDED, REMOVED, NONE = "both", "left", "exceeded", "removed", "none"
 OF_RESTORING = (
-    "stage", "progress", "complete", "forget", "turn_back", "begin", "conclude", "mix", "announce", "leave",
-    "discard", "patiently", "delete_safety", "require_whole", "require_fit",
+    "make_clones", "commit", "progress", "complete", "forget", "withdraw", "turn_back", "begin", "conclude", "mix",
+    "announce", "leave", "discard", "patiently", "about_safety", "require_whole", "require_fit",
 )  # fmt: skip
 
 
@@ -186,18 +186,23 @@ class Subject:
         if self.world.outcome == "begun":
             self.world.outcome = "done" if is_done else "undone"
 
-    def stage(self, manifest, places, restore_id, *, check, definition, backing, vacant=()):
+    def make_clones(self, manifest, places, restore_id, *, definition, backing):
         self._require_lock()
         world, plain = self.world, restore_notes.Restore(restore_id, manifest.name, (), tuple(places))
         world.restore = replace(world.restore or plain, definition=definition)
         yield True
         self._require_lock()
         have_gone = world.files.keys().isdisjoint(places)
-        is_exchange = isinstance(world.restore, restore_notes.Exchange)
-        assert is_exchange or {*places.values()} <= {*world.files, *vacant}, "SNAP-3: a new file there would be lost"
         if world.room != BOTH and not (have_gone and world.room in (LEFT, EXCEEDED, REMOVED * (not world.aside))):
             raise OSError(errno.ENOSPC, "No space left on device")
-        world.restore = replace(world.restore, inodes=tuple(each.size for each in manifest.items))
+
+    def commit(self, _inodes, vacant=()):
+        world, note = self.world, self.pending()
+        if isinstance(note, restore_notes.Exchange):
+            assert world.files.keys().isdisjoint(note.paths), "SNAP-9: a file is replaced, and has not left"
+        else:
+            assert {*note.paths} <= {*world.files, *vacant}, "SNAP-3: a new file there would be lost"
+        world.restore = replace(note, inodes=tuple(each.size for each in self.find(note.snapshot).items))
 
     def describe(self, sources, name, title, consistency, known):
         items = tuple(Item(each.path, each.datastore, None, self.world.files[each.path], 0) for each in sources)
@@ -212,11 +217,12 @@ class Subject:
     def _take(self, paths):
         for path in (each for each in paths if each in self.world.files):
             self._require_lock()
-            assert self.world.records["g"].restoring.is_replacing, "SNAP-2: a file leaves, and the record denies it"
+            intent = self.world.records["g"].restoring
+            assert getattr(intent, "is_replacing", False), "SNAP-2: a file leaves, and the record denies it"
             self.world.note(f"host {self._host.node} takes {path} away")
             yield path, self.world.files.pop(path)
 
-    def leave(self):
+    def leave(self, _check):
         note = self.pending()
         for path, content in self._take(note.paths):
             self.world.aside[path] = content
@@ -228,7 +234,7 @@ class Subject:
         assert self.world.may_lose, "SNAP-2: a file is discarded without an order"
         yield from self._take(paths)
 
-    def withdraw(self):
+    def withdraw(self, *, displaces=False):
         if isinstance(note := self.pending(), restore_notes.Exchange) and note.inodes is None:
             self.world.snapshots.pop(note.former.name, None)
             for path in [*self.world.aside]:
@@ -238,21 +244,21 @@ class Subject:
                 self.world.files[path] = self.world.aside.pop(path)
                 yield True
 
-    def turn_back(self, check):
+    def turn_back(self, check, *, displaces):
         note = self.pending()
         if self.world.room == EXCEEDED and self.world.aside:
             manifest = self.find(note.source)
-            yield from self.leave()
-            yield from self.stage(manifest, note.places, note.id, check=check, definition=note.definition, backing={})
+            yield from self.leave(check)
+            yield from self.make_clones(manifest, note.places, note.id, definition=note.definition, backing={})
+            self.commit(None)
         else:
             yield from self.withdraw()
 
     def patiently(self, _paths, action):
         return action()
 
-    def delete_safety(self, name):
-        self._require_lock()
-        self.world.snapshots.pop(name, None)
+    def about_safety(self, restore_id):
+        return []
 
     def mix(self):
         self._require_lock()
@@ -273,7 +279,7 @@ class Subject:
         clones = note.inodes and {files.get(path) == it for path, it in zip(note.paths, note.inodes, strict=True)}
         return restore_notes.Progress(phase_of(clones, has_left=has_left, results=set()), note)
 
-    def complete(self):
+    def complete(self, *, displaces):
         world, note = self.world, self.pending()
         world.aside = {}
         for path, content in zip(note.paths, note.inodes, strict=True):
@@ -453,7 +459,7 @@ async def _stop_after_a_snapshot(world, **options):
 
 async def another_host_completes_a_restore_that_has_replaced_one_disk(world):
     def stepped(host):
-        if len({*world.files.values()}) > 1:
+        if len(world.files) == 1 and world.restore.inodes:
             world.stepped = lambda _: None
             world.after(0, host.power_off)
 

@@ -42,27 +42,21 @@ class Prepared(NamedTuple):
 class _Guest(Procedure):
     """`present` has the files of the guest before the restore."""
 
-    def __init__(
-        self, service: Service, snapshots: GuestSnapshots, work: Work, guest: Guest, present: Sequence[Source] = ()
-    ) -> None:
+    def __init__(self, service: Service, work: Work, guest: Guest, present: Sequence[Source] = ()) -> None:
         super().__init__(work.subject, work.in_thread)
         self._service: Final = service
-        self._snapshots: Final = snapshots
         self._work: Final = work
         self._guest: Final = guest
-        self._present: Final = [*present]
+        self._present: Final = present
 
     @override
     def check(self, paths: Collection[str]) -> None:
         self._work.files.require_unlocked(paths)
 
     @override
-    async def keep(self, name: str, plan: Plan) -> list[str]:
-        present = self._present
-        return await self._snapshots.of_stopped(self._work, self._guest, present, name, None) if present else []
-
-    @override
-    def describe(self, name: str, plan: Plan) -> Manifest:
+    def describe(self, name: str, plan: Plan, restore_id: str, *, is_cramped: bool) -> Manifest | None:
+        if not self._present:
+            return None
         guest = self._guest
         consistency: Consistency = "crash" if guest.definition.is_saved or guest.end else "off"
         return aside.describe(self.subject, self._present, name, guest.name, consistency, guest.definition)
@@ -183,17 +177,22 @@ class GuestRestores:
                         each.uuid, partial(rules.sharing, intent=Restoring(order.id, (), of=guest.uuid))
                     )
                 await work.in_thread(work.files.require_unlocked)(prepared.plan.places.values())
-                lines = await _Guest(self._service, self._snapshots, work, guest, prepared.present).stage(
+                await _Guest(self._service, work, guest, prepared.present).stage(
                     prepared.manifest, prepared.plan, order.id, restoring.safety_name(order.id), was_mixed=was_mixed,
                     definition=prepared.definition,
                 )  # fmt: skip
             except Exception:
+                is_done = False
                 with suppress(restore_notes.Unfinishable):
-                    if await self._settle(work, guest.uuid):  # Its former files could not return.
-                        return Reply([f"the snapshot {manifest.name} is restored"], plan=prepared.plan)
-                raise
-            if not await self._settle(work, guest.uuid):
-                raise ClusterError("its record was replaced during the restore, which has changed nothing; try again")
+                    is_done = await self._settle(work, guest.uuid, displaces=True)
+                if not is_done:  # It goes on after a failure if the former files cannot return.
+                    raise
+            else:
+                if not await self._settle(work, guest.uuid, displaces=True):
+                    raise ClusterError(
+                        "its record was replaced during the restore, which has changed nothing; try again"
+                    )
+            lines = await work.in_thread(restoring.about_safety)(work.subject, order.id)
             return Reply([*lines, f"the snapshot {manifest.name} is restored"], plan=prepared.plan)
 
     async def give_up(self, guest: Guest, restore_id: str, paths: Collection[str]) -> None:
@@ -229,10 +228,11 @@ class GuestRestores:
                 if not order.new:
                     await in_thread(restoring.forget)(work.subject)  # Its protection may have ended during a restore.
                     await in_thread(restore_notes.begin)(work.subject, manifest, order.id)
-                await in_thread(restoring.stage)(
-                    work.subject, manifest, plan.places, order.id, check=lambda: None, definition=definition,
-                    backing=plan.moved, origin=origin, vacant=plan.places.values(),
+                inodes = await in_thread(restoring.make_clones)(
+                    work.subject, manifest, plan.places, order.id, definition=definition, backing=plan.moved,
+                    origin=origin,
                 )  # fmt: skip
+                await in_thread(restoring.commit)(work.subject, inodes, plan.places.values())
             except (ClusterError, OSError) as error:
                 if not room.lacks_space(error):
                     raise
@@ -249,13 +249,13 @@ class GuestRestores:
 
     # --- ending
 
-    async def _settle(self, work: Work, uuid: str) -> bool:
+    async def _settle(self, work: Work, uuid: str, *, displaces: bool = False) -> bool:
         """Completes or undoes the restore that the record announces, and returns whether it has completed it. The
         caller has the lock. Raises Unfinishable, and the guest then cannot start before another restore."""
         service, subject, definition = self._service, work.subject, None
         if (intent := (guest := await service.record(uuid)).restoring) is not None and not intent.of:
             try:
-                definition = await self._end_files(work, guest, intent)
+                definition = await self._end_files(work, guest, intent, displaces=displaces)
             except restore_notes.Unfinishable:
                 if not intent.is_new:  # With that record, a repetition would take any file at its paths for its own.
                     await work.in_thread(restore_notes.mix)(subject)
@@ -282,12 +282,12 @@ class GuestRestores:
         if owner is None or (isinstance(owner, Guest) and not owner.restoring):
             await self._service.change(uuid, lambda it: replace(it, restoring=None) if it.restoring == intent else it)
 
-    async def _end_files(self, work: Work, guest: Guest, intent: Restoring) -> Definition | None:
+    async def _end_files(self, work: Work, guest: Guest, intent: Restoring, *, displaces: bool) -> Definition | None:
         """Replaces all files and returns the new definition, or leaves all files in their former state."""
         service, subject, uuid = self._service, work.subject, guest.uuid
         for datastore in intent.datastores:
             await work.in_thread(subject.mountpoint)(datastore)  # The note is on one of them.
-        phase, note = await _Guest(service, self._snapshots, work, guest).end(intent.id)
+        phase, note = await _Guest(service, work, guest).end(intent.id, displaces=displaces)
         if phase is Phase.REPLACED and note and note.definition:
             if not intent.is_new:
                 others = [it.definition for it in (await service.store.read()).guests.values() if it.uuid != uuid]
