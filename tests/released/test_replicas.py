@@ -123,6 +123,19 @@ def test_an_old_site_is_refused_beside_a_released_sender(site, released):
     assert (try_to_send(site), site.newest()) == (sites.TAKEN, {"a": b"new site"}), "REPL-7"
 
 
+def test_a_copy_is_refused_after_a_way_back_and_beside_a_released_receiver(site, monkeypatch):
+    """The released sender makes the id, and later keeps both that id and its binding."""
+    for turn, send in enumerate((send_as_released, try_to_send, send_as_released)):
+        site.snapshot({"a": bytes([turn])})
+        send(site)
+    (cluster,) = {each.dates.cluster for each in site.points()}
+    use_released_receiver(site, monkeypatch)
+    (copy := site.copied("copy")).snapshot({"a": b"an experiment"})
+    assert (try_to_send(copy), site.newest()) == (sites.COPIED, {"a": b"\2"}), "REPL-10"
+    copy.sender(takes_over=True).send()
+    assert (sites.followed_in(site.points()[0].subject), try_to_send(site)) == ([cluster], sites.TAKEN)
+
+
 def test_a_released_service_and_its_health_read_the_results():
     replica = Replica("b:/r", 5, "full", 60, read_at=4, doubt="damaged")
     record = store.encode(Guest(Definition(UUID, "web", "<domain/>", 0, {}), 1, replicas=(replica,)))

@@ -50,6 +50,7 @@ from corral.mount.places import is_device_of, is_place_of
 from corral.mount.remounting import show_options
 from corral.mount.report import MountReporter
 from corral.mount.result import MountResult
+from corral.mount.site import Site
 from corral.mount.succession import MountPoint
 from corral.mount.syncing import Syncs
 from corral.participant.endpoint import native_endpoint
@@ -61,6 +62,7 @@ from corral.real import systemd
 from corral.real.disk.blockdevices import device_number
 from corral.real.disk.device import RealDisk
 from corral.real.disk.hostfiles import mounted_disk
+from corral.real.formerclusters import former_clusters
 from corral.real.pki.certificate import load_certificate
 from corral.real.proc.inherited import remaining_state, shed_inherited_state
 from corral.real.proc.resident import stay_in_memory
@@ -246,6 +248,11 @@ async def _serve(
         if cluster is not None and barriers is not None and isinstance(native, NativeMount):
             hand_over = _serve_cluster(mounted, native, cluster, barriers, guard, syncs, options.grace)
             _report(mounted, device, mountpoint, world, native, cluster, direct, barriers, syncs)
+            if not options.read_only:
+                site = Site(native.filesystem, cluster.participant.identity.cluster_uuid)
+                world.spawn(
+                    site.bind([*former_clusters()], session.notifier.invalidate_inode), "bind the ids of replicas"
+                )
         if learns_root:
             mounted.learn_root()
         log.info("mounted %s on %s", device, mountpoint)
@@ -298,6 +305,8 @@ async def _mount(
         except ClusterError as error:
             raise ClusterError(f"{device} cannot be mounted: {error}") from None
         is_open = True
+        if cluster is not None:
+            Site(filesystem, cluster.participant.identity.cluster_uuid).show()
         return filesystem
 
     try:

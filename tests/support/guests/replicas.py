@@ -2,6 +2,7 @@
 
 import copy
 import os
+import shutil
 import socket
 import threading
 import time
@@ -14,6 +15,7 @@ import pytest
 from msgspec.structs import replace
 
 import corral
+from corral.base import sites
 from corral.snapshots.manifest import Item, Manifest, Owner, encode, next_order
 from corral.snapshots.replicas import content, points, receiver, sender
 from corral.snapshots.replicas.link import Disconnected, Link
@@ -33,16 +35,22 @@ def differing_blocks(old, new):
             yield corral.ChangedRange(at, len(block), any(block))
 
 
+def new_site():
+    return sites.site(uuid.uuid4().bytes, uuid.uuid4().bytes)
+
+
 class Site:
-    """The connection breaks when the sender has written `limit` bytes. `stream` has the bytes of the last one."""
+    """The connection breaks when the sender has written `limit` bytes. `stream` has the bytes of the last one.
+    `mounted` has the site that each mount point shows. It is empty for a mount of version 0.5.0."""
 
     def __init__(self, place, monkeypatch):
         self.target, self.limit, self.stream = place / "target", None, b""
-        self._mountpoints = {str(place)}
+        self.mounted = {str(place): new_site()}
         self.subject = Subject(GUEST + UUID, {"data": str(place)})
         self.target.mkdir()
         (place / ".snapshots").mkdir(0o700)
-        monkeypatch.setattr(os.path, "ismount", self._mountpoints.__contains__)
+        monkeypatch.setattr(os.path, "ismount", self.mounted.__contains__)
+        monkeypatch.setattr(os, "getxattr", self._getxattr)
         monkeypatch.setattr(corral, "changed_ranges", differing_blocks)
         monkeypatch.setattr(sender, "connected", self.connected)
         monkeypatch.setattr(os, "fsync", lambda _: None)
@@ -51,9 +59,18 @@ class Site:
         """Returns a second cluster with the same guest, the same target, and a datastore of its own."""
         other, place = copy.copy(self), self.target.with_name(name)
         (place / ".snapshots").mkdir(0o700, parents=True)
-        self._mountpoints.add(str(place))
+        self.mounted[str(place)] = new_site()
         other.subject = Subject(self.subject.key, {"data": str(place)})
         return other
+
+    def copied(self, name):
+        """Returns a second cluster with a copy of the datastore of this one."""
+        other = self.another(name)
+        shutil.copytree(self.subject.place("data").parent, other.subject.place("data").parent, dirs_exist_ok=True)
+        return other
+
+    def _getxattr(self, path, name, real=os.getxattr, **options):
+        return (name == sites.ATTRIBUTE and self.mounted.get(path)) or real(path, name, **options)
 
     @contextmanager
     def connected(self, _target="", bandwidth=0):

@@ -281,7 +281,7 @@ def take_over(tmp_path, monkeypatch):
         write_file(tmp_path / "new.toml", dumps(replace(CONFIG, datastores=(*others, site.datastore))).encode(), 0o600)
         refuse(takeover.take_over(site.hosts[1].socket).failed.values())
 
-    monkeypatch.setattr(takeover, "FORMER_FILES", tmp_path / "former")
+    monkeypatch.setattr("corral.real.formerclusters.FORMER_FILES", tmp_path / "former")
     monkeypatch.setattr(takeover, "CONFIGURATION", str(tmp_path / "new.toml"))
     monkeypatch.setattr(takeover.fstab, "read", lambda: "")
     return run

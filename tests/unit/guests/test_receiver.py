@@ -135,7 +135,7 @@ def test_an_old_site_is_refused_after_the_loss_of_a_file(site, loss):
     send(new := site.another("new"), b"first")
     send(new, b"second")
     top = site.subject.place("data").parent
-    (next(top.glob(f"{sites.CLUSTER}*")) if loss == "id" else site.points()[-1].path / points.NOTE).unlink()
+    (next(top.glob("cluster-*")) if loss == "id" else site.points()[-1].path / points.NOTE).unlink()
     site.snapshot({"a": b"stale"})
     assert (try_to_send(site), try_to_send(new), site.newest()) == (sites.TAKEN, "", {"a": b"second"}), "REPL-7"
 

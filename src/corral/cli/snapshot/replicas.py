@@ -61,7 +61,7 @@ def _recording_errors(socket: str, subject: str, target: str, every: int = 0) ->
 @click.argument("destination", metavar="[HOST:]DIRECTORY")
 @click.option("--snapshot", "name", default="", metavar="NAME", help="Send this snapshot in place of the newest one.")
 @click.option("--every", type=PERIOD, help="Your timer sends this directory so often. Health warns if it is late.")
-@click.option("--take-over", is_flag=True, help="Send although another cluster has taken the place of this one.")
+@click.option("--take-over", is_flag=True, help="Send although the replica belongs to another cluster or LUN.")
 @bandwidth_option()
 @json_option
 @acts_through_member_here

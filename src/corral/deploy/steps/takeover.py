@@ -2,7 +2,7 @@
 
 import asyncio
 import os
-from collections.abc import Awaitable, Callable, Collection, Iterator
+from collections.abc import Awaitable, Callable, Collection
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
@@ -25,9 +25,9 @@ from corral.fence.key import Key, cluster_tag
 from corral.mount import control
 from corral.real.disk.blockdevices import device_number
 from corral.real.disk.reservations import RealUnit, RealUnits, trial
+from corral.real.formerclusters import former_clusters
 from corral.real.installation import CONFIGURATION
 
-FORMER_FILES: Final = Path("/var/lib/corral/before-takeover")  # reach/scripts.py keeps each former cluster.toml there.
 AT_ONCE: Final = 8  # Each LUN that was mounted is watched for some 20 s, and a dead one takes longer.
 
 
@@ -85,13 +85,6 @@ def _by_disk(devices: Collection[str]) -> list[list[str]]:
     return list(groups.values())
 
 
-def _former_clusters() -> Iterator[str]:
-    """Yields the uuid that this host's cluster had before each of its takeovers."""
-    for file in FORMER_FILES.glob("cluster.toml*"):
-        with suppress(ClusterError):  # An interrupted takeover may have left a part of a copy.
-            yield load(file, for_node=False).uuid
-
-
 def _take(socket: str, config: ClusterConfig, device: str, table: str) -> list[str]:
     """`table` is that of a datastore, or "" for another line of /etc/fstab. The LUN names the new cluster last, so that
     this name shows that all is done."""
@@ -103,7 +96,7 @@ def _take(socket: str, config: ClusterConfig, device: str, table: str) -> list[s
         raise ClusterError(f"it holds {found}. {found.next_step(device)}")
     if found.names(config.uuid):
         return []
-    if found.cluster and not any(map(found.names, _former_clusters())):
+    if found.cluster and not any(map(found.names, former_clusters())):
         raise OfThirdCluster(device, found.cluster)
     lines = []
     if not found.is_open_in(config.uuid):

@@ -5,7 +5,7 @@
     base     the last point of a subject that has arrived, from which the next one is cloned
     chunk    an aligned part of a file with 64 KiB, which has one hash
 
-REPL-1 to REPL-9 are invariants (docs/internals/invariants.md). These are the modules:
+REPL-1 to REPL-10 are invariants (docs/internals/invariants.md). These are the modules:
 
     pure       messages    the messages between a sender and a receiver
                expiry      the choice of the newest point, and of those that are too old
@@ -13,7 +13,7 @@ REPL-1 to REPL-9 are invariants (docs/internals/invariants.md). These are the mo
                results     the orders and the results of transfers
     both ends  link        carries the messages
                content     reads, hashes and copies files
-               sites       knows whether another cluster has taken a replica over
+               sites       knows whether a replica belongs to another cluster, or to the original of a copied LUN
     sending    changes     finds the blocks that a receiver lacks
                sender      sends a snapshot, or compares a point with it
                templates   finds out whether a target has the files that a directory needs from outside

@@ -22,7 +22,7 @@ from corral.snapshots.replicas import changes, content, templates
 from corral.snapshots.replicas.link import Disconnected, Link, WrongBase
 from corral.snapshots.replicas.messages import CHUNK, DISPUTE, Begin, Done, File, Hello, Start, State, Verify
 from corral.snapshots.replicas.results import DAMAGED, PARTIAL, Replica
-from corral.snapshots.replicas.sites import TAKEN, Origin
+from corral.snapshots.replicas.sites import Origin
 from corral.snapshots.subject import Subject
 
 SSH: Final = ("ssh", "-T", "-oBatchMode=yes", "-oConnectTimeout=30", "-oServerAliveInterval=15", "--")
@@ -101,7 +101,7 @@ def connected(target: str, bandwidth: int) -> Iterator[Link]:
 @final
 class Sender:
     """`target` is a result of `normalized`. Any thread may set `should_stop`. With `takes_over`, it also sends after
-    another cluster has followed this one."""
+    another cluster has followed this one, and from a copy of a datastore."""
 
     def __init__(
         self, subject: Subject, target: str, tell: content.Tell, bandwidth: int = 0, *, takes_over: bool = False
@@ -201,8 +201,8 @@ class Sender:
             sent.warn(SAME_DATASTORE)
         with self._session(wanted) as (link, state):
             origin = Origin(self._subject, self._target, state)
-            if (is_followed := origin.is_followed()) and not self._takes_over:
-                raise ClusterError(TAKEN)  # REPL-7
+            if (refusal := origin.refusal(wanted.datastores)) and not self._takes_over:
+                raise ClusterError(refusal)
             if not name and not origin.is_foreign and wanted.order < state.order <= time.time():
                 raise ClusterError("the target has a later snapshot; make a new one, or name this one with --snapshot")
             if not name and state.is_disputed and state.last == wanted.uuid:
@@ -211,7 +211,7 @@ class Sender:
             sent.read_at, sent.doubt = state.read_at, state.doubt
             done = Done(state.point, ["the target had this snapshot already"], state.newest in ("", state.last))
             manifest, self.is_healing = wanted, bool(state.point) and not state.is_intact
-            if state.last != wanted.uuid or not state.is_intact or is_followed:
+            if state.last != wanted.uuid or not state.is_intact or refusal:
                 base = self._by_uuid(state.last) if uses_base else None
                 manifest = (self._by_uuid(state.partial) if continues else None) or wanted
                 try:

@@ -1,13 +1,19 @@
 """Decides whether another cluster has taken over the replica of a subject. All functions block, and raise OSError.
 
 REPL-7  A cluster adds no point after another one has followed it, unless an operator takes the replica over.
+REPL-10 A copy of a datastore never sends with the id of its original, and adds no point after one of that original,
+        unless an operator takes the replica over.
 
-The random id of a cluster is the name of an empty file on its datastores. So it does not depend on a host, on the place
-of the records or on cluster.toml, and a site that is recovered on a new LUN always has another one.
+The random id of a cluster is the name of a file on its datastores. So it does not depend on a host or on the place of
+the records, and a cluster that is recovered on a new LUN always has another one. The content of that file binds the id
+to a site (base/sites.py). Version 0.5.0 leaves the file empty, and reads only its name.
 """
 
+import errno
 import math
+import os
 import secrets
+from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, final
@@ -15,20 +21,24 @@ from typing import Final, final
 import msgspec
 
 from corral import ClusterError
+from corral.base.sites import ATTRIBUTE, DIRECTORY, ID_PATTERN, ID_PREFIX
 from corral.snapshots.definition import digest
 from corral.snapshots.durable import write_durably
 from corral.snapshots.manifest import Manifest, decode, encode
 from corral.snapshots.paths import exists, matching
 from corral.snapshots.replicas.messages import State
-from corral.snapshots.subject import SNAPSHOTS, Subject, sync
+from corral.snapshots.subject import Subject, sync
 
-CLUSTER: Final = "cluster-"
 OFFERED: Final = "offered-"
 FOLLOWED: Final = "followed"
 FOLLOWED_MAX: Final = 64
 TAKEN: Final = (
     "another cluster has sent it to this target since this one did, so it may run there now; keep it off here, or, if "
     "this cluster has the valid state, run `corral snapshot send --take-over`"
+)
+COPIED: Final = (
+    "its datastore is a copy, or comes from another cluster, so it could replace the replica of the original; end its "
+    "transfers here, or, if this cluster has the valid state, run `corral snapshot send --take-over`"
 )
 
 
@@ -50,22 +60,55 @@ def note_followed(subject: Path, cluster: str) -> None:
         write_durably(subject / FOLLOWED, encode(Followed([*known, cluster][-FOLLOWED_MAX:])))
 
 
+def _site_of(mountpoint: str) -> bytes:
+    """Returns the site of a datastore, or b"" for a mount of version 0.5.0, which does not show it."""
+    try:
+        return os.getxattr(mountpoint, ATTRIBUTE)
+    except OSError as error:
+        if error.errno not in (errno.ENODATA, errno.EOPNOTSUPP):
+            raise
+    return b""
+
+
 @final
 class Origin:
     """The sender's knowledge of its own points of a subject in a target, whose `state` it has just got.
 
-    Two datastores may have got their ids independently, so all ids that it finds are its own."""
+    Two datastores may have got their ids independently, so all ids that it finds are its own, except those that are
+    bound to another site."""
 
     def __init__(self, subject: Subject, target: str, state: State) -> None:
         self._subject: Final = subject
         self._target: Final = target
         self._state: Final = state
-        places = (Path(each, SNAPSHOTS) for each in subject.mounts.values())
-        files = (path for place in places for path in matching(place, CLUSTER + "?" * 32))
-        self._ids: Final = {path.name.removeprefix(CLUSTER) for path in files}
+        self._ids: Final[set[str]] = set()
+        self._copied: Final[set[tuple[str, str]]] = set()  # Each id of another site is here with its datastore.
+        for datastore, mountpoint in subject.mounts.items():
+            for path in matching(Path(mountpoint, DIRECTORY), ID_PATTERN):
+                cluster, site = path.name.removeprefix(ID_PREFIX), _site_of(mountpoint)
+                if not site or path.read_bytes() in (b"", site):
+                    self._ids.add(cluster)
+                else:
+                    self._copied.add((cluster, datastore))
         self.is_foreign: Final = bool(state.cluster) and state.cluster not in self._ids  # This is the newest point.
 
-    def is_followed(self) -> bool:
+    def refusal(self, datastores: Collection[str]) -> str:
+        """Returns why only an operator may send a snapshot that lies on these datastores, or ""."""
+        if self._is_copy(datastores):
+            return COPIED  # REPL-10
+        return TAKEN if self._is_followed() else ""  # REPL-7
+
+    def _is_copy(self, datastores: Collection[str]) -> bool:
+        """A copy gets an id of its own when it takes its first replica over. The id of its original stays, because
+        that has given it no right to the other replicas."""
+        state = self._state
+        if state.cluster in self._ids:
+            return False
+        copied = [(cluster, datastore) for cluster, datastore in self._copied if cluster not in self._ids]
+        may_replace = bool(state.point) or not self._ids
+        return any(it == state.cluster or (may_replace and datastore in datastores) for it, datastore in copied)
+
+    def _is_followed(self) -> bool:
         """A cluster that has never sent the subject may begin, so a recovered site needs no option."""
         state = self._state
         if state.cluster in self._ids:
@@ -95,10 +138,13 @@ class Origin:
         own = self._state.cluster if self._state.cluster in self._ids else min(self._ids, default="")
         place, cluster = self._subject.place(manifest.datastore), own or secrets.token_hex(16)
         with suppress(OSError):
-            if not exists(path := place.with_name(CLUSTER + cluster)):  # The id follows a guest that moves.
+            if not exists(path := place.with_name(ID_PREFIX + cluster)):  # The id follows a guest that moves.
                 path.touch()
                 sync(path.parent)
             own = cluster
+            if (site := _site_of(self._subject.mounts[manifest.datastore])) and path.read_bytes() != site:
+                path.write_bytes(site)
+                sync(path)
             if manifest.order > self._offered():
                 (path := place / (OFFERED + digest(self._target))).write_text(repr(manifest.order))
                 sync(path)
