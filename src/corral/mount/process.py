@@ -249,10 +249,7 @@ async def _serve(
             hand_over = _serve_cluster(mounted, native, cluster, barriers, guard, syncs, options.grace)
             _report(mounted, device, mountpoint, world, native, cluster, direct, barriers, syncs)
             if not options.read_only:
-                site = Site(native.filesystem, cluster.participant.identity.cluster_uuid)
-                world.spawn(
-                    site.bind([*former_clusters()], session.notifier.invalidate_inode), "bind the ids of replicas"
-                )
+                _bind_ids(world, native.filesystem, cluster, session.notifier)
         if learns_root:
             mounted.learn_root()
         log.info("mounted %s on %s", device, mountpoint)
@@ -389,6 +386,11 @@ def _serve_cluster(
     hand_over = HandOver(native.restarting, mounted, guard, syncs.pages, grace_s)
     cluster.participant.answers.update({MOUNT_SYNC: partial(_sync, native.filesystem), RESTART: hand_over})
     return hand_over
+
+
+def _bind_ids(world: RealWorld, filesystem: GfsFilesystem, cluster: InCluster, notifier: KernelNotifier) -> None:
+    site = Site(filesystem, cluster.participant.identity.cluster_uuid)
+    world.spawn(site.bind([*former_clusters()], notifier.invalidate_inode), "bind the ids of replicas")
 
 
 def _use_barriers(barriers: Barriers, notifier: KernelNotifier) -> None:

@@ -1,4 +1,4 @@
-"""Shows the site of a mount to the senders of replicas, and binds their ids to it (base/sites.py).
+"""Shows the site of a mount to the senders of replicas, and binds their ids to it (snapshots/replicas/binding.py).
 
 The mount binds the ids itself, because the LUN may be copied long before the next transfer. It calls the filesystem
 directly: a thread that used the mount point would keep it busy, and could keep this process from ending.
@@ -13,12 +13,12 @@ from typing import Any, Final, final
 from uuid import UUID
 
 from corral.api.gfs import O_NOATIME, O_RDONLY, O_WRONLY, ROOT, Caller
-from corral.base import sites
 from corral.base.errors import ClusterError
 from corral.gfs.disk.format import BLOCK, BlockDamaged
 from corral.gfs.filesystem import GfsFilesystem
+from corral.snapshots.replicas import binding
 
-ATTRIBUTE: Final = sites.ATTRIBUTE.encode()
+ATTRIBUTE: Final = binding.ATTRIBUTE.encode()
 AS_ROOT: Final = Caller(0, 0, 0)
 
 log = logging.getLogger("corral.mount")
@@ -31,7 +31,7 @@ class Site:
     def __init__(self, filesystem: GfsFilesystem, cluster: bytes) -> None:
         self._filesystem: Final = filesystem
         self._uuid: Final = filesystem.volume.superblock.uuid
-        self._site: Final = sites.site(self._uuid, cluster)
+        self._site: Final = binding.site(self._uuid, cluster)
 
     def show(self) -> None:
         """Lets the filesystem answer the attribute with the site. This must precede its first request."""
@@ -48,11 +48,11 @@ class Site:
     async def bind(self, former_clusters: Collection[str], invalidate: Callable[[int], Awaitable[object]]) -> None:
         """Binds each id that has no site yet, or the site of this filesystem before a takeover. `invalidate` makes the
         kernel forget the content of a file. After an error, the next transfer or mount tries again."""
-        replaced = {b"", *(sites.site(self._uuid, UUID(each).bytes) for each in former_clusters)}
+        replaced = {b"", *(binding.site(self._uuid, UUID(each).bytes) for each in former_clusters)}
         try:
             async with AsyncExitStack() as stack:
                 with suppress(FileNotFoundError, NotADirectoryError):
-                    directory = await self._look_up(stack, ROOT, sites.DIRECTORY.encode())
+                    directory = await self._look_up(stack, ROOT, binding.DIRECTORY.encode())
                     for name in await self._ids_in(stack, directory):
                         file = await self._look_up(stack, directory, name)
                         if await self._read(stack, file) in replaced:
@@ -60,7 +60,7 @@ class Site:
                             await invalidate(file)
         except (OSError, ClusterError, BlockDamaged) as error:
             if not self._filesystem.volume.refuses():  # Otherwise the mount has ended.
-                log.warning("the id for replicas in %s is not bound to this filesystem: %s", sites.DIRECTORY, error)
+                log.warning("the id for replicas in %s is not bound to this filesystem: %s", binding.DIRECTORY, error)
 
     async def _look_up(self, stack: AsyncExitStack, directory: int, name: bytes) -> int:
         ino = (await self._filesystem.lookup(directory, name, AS_ROOT)).ino
@@ -72,7 +72,7 @@ class Site:
         handle = (await filesystem.opendir(directory, O_NOATIME, AS_ROOT)).handle
         stack.push_async_callback(filesystem.releasedir, directory, handle)
         while entries := await filesystem.readdir(directory, handle, cookie, 16 * BLOCK, plus=False):
-            names += (each.name for each in entries if fnmatchcase(os.fsdecode(each.name), sites.ID_PATTERN))
+            names += (each.name for each in entries if fnmatchcase(os.fsdecode(each.name), binding.ID_PATTERN))
             cookie = entries[-1].cookie
         return names
 

@@ -14,6 +14,7 @@ from corral.base.errors import ClusterError
 from corral.fuse.mounting import is_dead
 from corral.ipc.restart import WaitKind
 from corral.mount import processes
+from corral.snapshots.replicas import binding
 from tests.integration.puppets import Staying
 from tests.support.real.stories import until
 
@@ -257,3 +258,15 @@ def test_the_only_mount_refuses_while_it_is_read_only_and_has_locks(cluster):
     reader("fcntl.flock(f, fcntl.LOCK_UN)")
     cluster.restart(1)
     assert reader("os.read(f, 1)") == b""
+
+
+@slow
+def test_the_next_process_binds_an_id_that_the_previous_release_has_left_empty(cluster):
+    cluster.mount_only(1)
+    (directory := cluster.mount(1) / binding.DIRECTORY).mkdir()
+    (path := directory / f"{binding.ID_PREFIX}{1:032}").touch()
+    cluster.restart(1)
+    assert until(path.read_bytes, "the binding") == os.getxattr(cluster.mount(1), binding.ATTRIBUTE), "REPL-10"
+    assert f"cluster {cluster.config.uuid}" in path.read_text()
+    path.unlink()
+    directory.rmdir()

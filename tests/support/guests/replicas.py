@@ -15,9 +15,8 @@ import pytest
 from msgspec.structs import replace
 
 import corral
-from corral.base import sites
 from corral.snapshots.manifest import Item, Manifest, Owner, encode, next_order
-from corral.snapshots.replicas import content, points, receiver, sender
+from corral.snapshots.replicas import binding, content, points, receiver, sender
 from corral.snapshots.replicas.link import Disconnected, Link
 from corral.snapshots.replicas.messages import BLOCK, CHUNK
 from corral.snapshots.subject import GUEST, Subject
@@ -36,7 +35,7 @@ def differing_blocks(old, new):
 
 
 def new_site():
-    return sites.site(uuid.uuid4().bytes, uuid.uuid4().bytes)
+    return binding.site(uuid.uuid4().bytes, uuid.uuid4().bytes)
 
 
 class Site:
@@ -70,7 +69,7 @@ class Site:
         return other
 
     def _getxattr(self, path, name, real=os.getxattr, **options):
-        return (name == sites.ATTRIBUTE and self.mounted.get(path)) or real(path, name, **options)
+        return (name == binding.ATTRIBUTE and self.mounted.get(path)) or real(path, name, **options)
 
     @contextmanager
     def connected(self, _target="", bandwidth=0):

@@ -6,15 +6,15 @@ from uuid import UUID
 import pytest
 
 from corral.api.gfs import ROOT
-from corral.base import sites
 from corral.mount.site import ATTRIBUTE, Site
+from corral.snapshots.replicas import binding
 from tests.support.gfs.mounted import Mounted, fails
 
 OURS, FORMER, FOREIGN = (UUID(int=number) for number in (1, 2, 3))
 
 
 def bind(mounted):
-    """Returns the files whose content the kernel was told to forget."""
+    """Returns the files that it has invalidated in the kernel."""
 
     async def invalidate(ino):
         invalidated.append(ino)
@@ -33,11 +33,17 @@ def test_a_mount_binds_only_the_ids_of_its_own_site_and_those_without_one(caplog
     mounted = Mounted()
     uuid = mounted.volume.superblock.uuid
     ours, adopted, copied = (
-        sites.site(uuid, OURS.bytes),
-        sites.site(uuid, FOREIGN.bytes),
-        sites.site(bytes(16), FORMER.bytes),
+        binding.site(uuid, OURS.bytes),
+        binding.site(uuid, FOREIGN.bytes),
+        binding.site(bytes(16), FORMER.bytes),
     )
-    changes = [(b"", ours), (sites.site(uuid, FORMER.bytes), ours), (ours, ours), (adopted, adopted), (copied, copied)]
+    changes = [
+        (b"", ours),
+        (binding.site(uuid, FORMER.bytes), ours),
+        (ours, ours),
+        (adopted, adopted),
+        (copied, copied),
+    ]
     files = {f".snapshots/cluster-{index:032}": each for index, each in enumerate(changes)}
     files[".snapshots/sent-1"] = b"", b""
     mounted.mkdir(".snapshots")
@@ -71,5 +77,5 @@ def test_the_site_is_shown_beside_the_stored_attributes():
     with fails(EOPNOTSUPP):  # A sender gets this error from a mount of version 0.5.0.
         mounted.run(mounted.fs.getxattr(ROOT, ATTRIBUTE))
     Site(mounted.fs, OURS.bytes).show()
-    assert mounted.run(mounted.fs.getxattr(ROOT, ATTRIBUTE)) == sites.site(mounted.volume.superblock.uuid, OURS.bytes)
+    assert mounted.run(mounted.fs.getxattr(ROOT, ATTRIBUTE)) == binding.site(mounted.volume.superblock.uuid, OURS.bytes)
     assert mounted.run(mounted.fs.getxattr(ROOT, b"user.other")) is None

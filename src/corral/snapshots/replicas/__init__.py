@@ -8,6 +8,7 @@
 REPL-1 to REPL-10 are invariants (docs/internals/invariants.md). These are the modules:
 
     pure       messages    the messages between a sender and a receiver
+               binding     the site of a datastore, to which a mount binds the id of its cluster
                expiry      the choice of the newest point, and of those that are too old
                screening   the parts of a guest's XML that would give it access to its host
                results     the orders and the results of transfers

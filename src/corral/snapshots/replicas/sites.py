@@ -6,7 +6,7 @@ REPL-10 A copy of a datastore never sends with the id of its original, and adds 
 
 The random id of a cluster is the name of a file on its datastores. So it does not depend on a host or on the place of
 the records, and a cluster that is recovered on a new LUN always has another one. The content of that file binds the id
-to a site (base/sites.py). Version 0.5.0 leaves the file empty, and reads only its name.
+to a site (binding.py). Version 0.5.0 leaves the file empty, and reads only its name.
 """
 
 import errno
@@ -21,11 +21,11 @@ from typing import Final, final
 import msgspec
 
 from corral import ClusterError
-from corral.base.sites import ATTRIBUTE, DIRECTORY, ID_PATTERN, ID_PREFIX
 from corral.snapshots.definition import digest
 from corral.snapshots.durable import write_durably
 from corral.snapshots.manifest import Manifest, decode, encode
 from corral.snapshots.paths import exists, matching
+from corral.snapshots.replicas.binding import ATTRIBUTE, DIRECTORY, ID_PATTERN, ID_PREFIX
 from corral.snapshots.replicas.messages import State
 from corral.snapshots.subject import Subject, sync
 

@@ -1,4 +1,4 @@
-"""The names on which a mount and the sender of replicas agree (docs/internals/design/guests/replicas.md).
+"""The names on which a mount and the sender of replicas agree. This is pure code.
 
 A *site* is one filesystem in one cluster. A copy of the LUN has another site, because a mount needs a new uuid for it
 or belongs to another cluster. The id with which a cluster sends replicas is *bound* to the site that its file names.
