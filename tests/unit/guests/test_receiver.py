@@ -12,13 +12,26 @@ from unittest.mock import Mock
 
 import pytest
 from click.testing import CliRunner
+from msgspec.structs import replace
 
 from corral import ClusterError
 from corral.cli.main import main
 from corral.snapshots.definition import Definition
 from corral.snapshots.replicas import checks, content, expiry, job, operations, points, receiver, sender, sites, space
 from corral.snapshots.replicas.expiry import Dates
-from corral.snapshots.replicas.messages import BLOCK, CHUNK
+from corral.snapshots.replicas.messages import (
+    BLOCK,
+    CHUNK,
+    HASH,
+    Begin,
+    Changes,
+    Done,
+    File,
+    Hello,
+    Start,
+    State,
+    hash_offset,
+)
 from corral.snapshots.replicas.recovery import Order, Recovery
 from corral.snapshots.replicas.results import Sending
 from corral.snapshots.subject import Subject
@@ -399,7 +412,40 @@ def test_only_damage_puts_a_point_in_doubt(site, code, is_damage, monkeypatch):
     assert bool(points.doubts(site.points()[0].subject)) == is_damage
 
 
-def test_a_point_that_expires_while_it_is_read_is_not_damaged(site):
+@pytest.mark.parametrize("place", ["receiver", "sender", "recover"])
+def test_a_point_stays_while_it_is_read(site, monkeypatch, place):
+    """Two later transfers of each guest, and the end of their snapshots, fall into the first read of data."""
+
+    def read(*arguments, read=os.preadv):
+        monkeypatch.setattr(os, "preadv", read)
+        for hours in (1, 30 * 24):
+            shift_clock(monkeypatch, hours)
+            for each in guests:
+                shutil.rmtree(each.subject.place("data"))
+                each.snapshot({"a": b"later"}, known)
+                each.sender().send()
+        return read(*arguments)
+
+    known = Definition("u", "db", "<domain/>", 0, {}) if place == "receiver" else None
+    guests = [site, other_guest(site)] if known else [site]
+    for each in guests:
+        each.snapshot({"a": NOISE[:CHUNK], "b": b"second"}, known)
+        each.sender().send()
+    first = site.points()[0].path
+    monkeypatch.setattr(operations, "raise_on_signals", lambda: None)
+    monkeypatch.setattr(os, "preadv", read)
+    if place == "receiver":
+        intact, *faults = operations.verify_points(str(site.target), print)
+        assert (intact, faults) == ([str(first), str(site.points()[-1].path)], [{}, {}])
+    elif place == "sender":
+        assert site.sender().verify() == str(first)
+    else:
+        operations.recover(str(first), str(site.target.with_name("got")), None, "", print, bool)
+    assert first.exists()
+    assert ({*map(try_to_send, guests)}, first.exists()) == ({""}, False)
+
+
+def test_a_point_that_is_deleted_while_it_is_read_is_not_damaged(site):
     def expire(_text):
         if first.path.exists():
             first.path.rename(first.path.with_name(points.EXPIRED))
@@ -488,6 +534,34 @@ def test_a_guest_that_does_not_fit_stops_no_other_and_costs_no_point(site, capac
     assert [*map(files_of, site.points())][-1:] == [{"a": b"next"}], "REPL-2"
     capacity.size *= 2
     assert try_to_send(big) == ""
+
+
+@pytest.mark.parametrize("kind", ["dense hashes", "scattered hashes", "manifest", "directories"])
+def test_a_stream_without_data_leaves_the_reserve(site, capacity, kind):
+    manifest, step = site.snapshot({"a": b""}), BLOCK // HASH * CHUNK  # The hashes of these bytes fill one block.
+    (item,), changes = manifest.items, []
+    if kind == "manifest":
+        manifest = replace(manifest, omitted=("x" * capacity.size,))
+    elif kind == "directories":
+        manifest = replace(manifest, items=(replace(item, path="d/" * 250 + "a"),))
+    else:
+        manifest = replace(manifest, items=(replace(item, size=1 << 40),))
+        for at in range(0, 300 * step, 10 * step):
+            length = step if kind == "dense hashes" else CHUNK
+            hashed = [(first, first + length) for first in range(at, at + 10 * step, step)]
+            changes.append(Changes(at + 10 * step, [], [], b"", hashed, b"", b"1" * hash_offset(10 * length)))
+
+    def transfer():
+        with site.connected() as link:
+            link.greet()
+            for message in (Hello(site.subject.key, knows_doubts=True), Begin(manifest), File("", ""), *changes):
+                link.send(message)
+            for expected in (State, Start, Done):
+                link.expect(expected)
+
+    with pytest.raises(ClusterError, match="must stay free"):
+        transfer()
+    assert capacity.peak < 0.9 * capacity.size
 
 
 def test_changes_that_do_not_fit_stop_no_other_guest(site, capacity):

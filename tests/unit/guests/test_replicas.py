@@ -29,7 +29,7 @@ from corral.snapshots import subject as subjects
 from corral.snapshots.definition import Definition
 from corral.snapshots.draft import Draft, Source
 from corral.snapshots.manifest import FROM_POINT, with_fields
-from corral.snapshots.replicas import checks, content, expiry, link, points, receiver, sender
+from corral.snapshots.replicas import checks, content, expiry, incoming, link, operations, points, receiver, sender
 from corral.snapshots.replicas.incoming import Arriving
 from corral.snapshots.replicas.link import Link, frame
 from corral.snapshots.replicas.messages import BLOCK, CHUNK, Ask, Begin, Changes, File, Hello, State, Working
@@ -285,7 +285,7 @@ def test_hostile_streams_are_refused(site):
     site.sender().send()
     hello, *rest = messages_in(site.stream)
     item, nothing = manifest.items[0], Changes(CHUNK, [], [], b"", [], b"", b"")
-    paths = "../../../x", "/x", "b/./c", "a", "a/b", "x\0", "d/" * 99 + "d"
+    paths = "../../../x", "/x", "b/./c", "a", "a/b", "x\0"
     items = *(replace(item, path=path) for path in paths), *(replace(item, path="b", size=n) for n in (-1, 1 << 63))
     tails = (
         [nothing, nothing], [replace(nothing, end=1 << 40)], [replace(nothing, writes=[(0, BLOCK)])], [Working("")],
@@ -302,6 +302,31 @@ def test_hostile_streams_are_refused(site):
     assert "must be silent" in answer_to(site, b"Welcome to this machine\n")
     later = (msgspec.to_builtins(each, builtin_types=[bytes]) | {"new": 1} for each in (hello, *rest))
     assert (answer_to(site, stream_of(*later, version=2)), len(site.points())) == ("", 2)
+
+
+def test_a_deep_path_is_sent_recovered_and_expires(site, monkeypatch):
+    monkeypatch.setattr(operations, "raise_on_signals", lambda: None)
+    site.snapshot({(path := "d/" * 40 + "a"): b"deep"})
+    operations.recover(site.sender().send().point, str(got := site.target.with_name("got")), None, "", print, bool)
+    assert (got / path).read_bytes() == b"deep"
+    site.snapshot({"a": b""})
+    site.sender().send()
+    shift_clock(monkeypatch, 30 * 24)
+    assert (try_to_send(site), len(site.points())) == ("", 1)
+
+
+@pytest.mark.parametrize(
+    ("path", "xml", "cause"),
+    [
+        ("d/" * incoming.DEPTH_MAX + "a", "<domain/>", "a shorter one, and make a new snapshot"),
+        (f"{'d' * 200}/" * 11 + "a", "<domain/>", "a shorter one, and make a new snapshot"),
+        ("a", "<domain>", "no command could use its point: "),
+    ],
+    ids=["parts", "bytes", "xml"],
+)
+def test_a_snapshot_that_no_point_can_hold_is_refused_with_the_cause(site, path, xml, cause):
+    site.snapshot({path: b""}, Definition(UUID, "web", xml, 0, {}))
+    assert (cause in try_to_send(site), [*site.target.glob(f"*/{points.INCOMING}")], site.points()) == (True, [], [])
 
 
 def test_a_sender_before_the_floor_is_refused_and_changes_nothing(site):
@@ -680,7 +705,7 @@ def test_a_new_guest_does_not_hide_that_a_target_has_lost_all_points(site):
     shutil.rmtree(site.target)
     site.target.mkdir()
     old, site.subject = site.subject, subjects.Subject(site.subject.key[:-1] + "6", site.subject.mounts)
-    site.snapshot({"b": b"new"}, Definition("u", "db", "", 0, {}))
+    site.snapshot({"b": b"new"}, Definition("u", "db", "<domain/>", 0, {}))
     try_to_send(site)
     site.subject = old
     assert try_to_send(site)

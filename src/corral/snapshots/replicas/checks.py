@@ -155,9 +155,10 @@ def verify(point: Point, tell: content.Tell, wanted: list[bytes] | None = None) 
     """Reads a whole point, which must also have the digests `wanted`. It then loses its mark, and for a last point this
     counts as a pass. This needs no lock, because a session that overwrites the result only repeats the work."""
     looks = None
-    with suppress(ClusterError, OSError):
-        looks = point.looks()
-    point.verify(tell, wanted)
+    with point.kept():
+        with suppress(ClusterError, OSError):
+            looks = point.looks()
+        point.verify(tell, wanted)
     with suppress(OSError):  # The points may be mounted read-only.
         if subject := point.subject:
             point.mark.unlink(missing_ok=True)

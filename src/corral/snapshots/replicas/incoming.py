@@ -7,12 +7,14 @@ import os
 import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
+from itertools import takewhile
 from pathlib import Path, PurePath
 from typing import Final, final
 
 from msgspec.structs import replace
 
 from corral import ClusterError
+from corral.snapshots import inventory
 from corral.snapshots.draft import FILES_MAX
 from corral.snapshots.durable import sync_directory, write_durably, write_whole
 from corral.snapshots.manifest import Item, Manifest, encode
@@ -38,7 +40,8 @@ from corral.snapshots.subject import MANIFEST_MAX, opened
 
 CHECKPOINT_S: Final = 10
 WRITE_BEHIND: Final = 32 << 20
-DEPTH_MAX: Final = 32
+DEPTH_MAX: Final = 256  # The parts of a path. The removal of a point needs a descriptor for each.
+PATH_MAX: Final = 2047  # The bytes of a path. The rest of the kernel's limit is for the path of the point.
 
 
 def _check_manifest(manifest: Manifest) -> None:
@@ -46,9 +49,18 @@ def _check_manifest(manifest: Manifest) -> None:
     if not 0 < len(paths) == len(manifest.items) <= FILES_MAX or len(encode(manifest)) > MANIFEST_MAX:
         raise Invalid("its manifest is empty, is too large, or names a file twice")
     for item in manifest.items:
-        is_short = len(item.path.encode()) < 2048 and item.path.count("/") < DEPTH_MAX
-        if not (is_short and paths.isdisjoint(PurePath(item.path).parents) and 0 <= item.size <= SIZE_MAX):
+        if len(item.path.encode()) > PATH_MAX or item.path.count("/") >= DEPTH_MAX:
+            raise ClusterError(
+                f"a path in a point can have {DEPTH_MAX} parts and {PATH_MAX} bytes; give the file whose path begins "
+                f"with {item.path[:200]!r} a shorter one, and make a new snapshot"
+            )
+        if not (paths.isdisjoint(PurePath(item.path).parents) and 0 <= item.size <= SIZE_MAX):
             raise Invalid(f"a file has the size {item.size} and the path {item.path!r}")
+    if manifest.definition:
+        try:
+            inventory.root_of(manifest.definition.xml)
+        except ClusterError as error:
+            raise ClusterError(f"it refuses this snapshot, because no command could use its point: {error}") from None
 
 
 def _check_ranges(ranges: list[Range], at: int, limit: int, unit: int) -> None:
@@ -72,7 +84,8 @@ class _IgnoringBadBlocks:
 class Arriving:
     """One open file of a point with its hashes. It is complete up to `done`, and has whole chunks until its end."""
 
-    def __init__(self, file: int, hashes: int, image: content.Image, copy: Progress) -> None:
+    def __init__(self, file: int, hashes: int, image: content.Image, copy: Progress, room: Room) -> None:
+        self._room: Final = room
         self._file: Final = file
         self._hashes: Final = hashes
         self._image: Final = image
@@ -80,6 +93,7 @@ class Arriving:
         self.end: Final = image.size
         self.done = self._asked = copy.done
         self._dirty = 0
+        self._blocks = 0  # The space for the hashes is claimed up to this block of their file.
 
     def hashes_of(self, ranges: list[Range]) -> bytes:
         _check_ranges(ranges, self._asked, self.end, CHUNK)
@@ -93,6 +107,7 @@ class Arriving:
     def apply(self, changes: Changes) -> None:
         """After an interruption, the same changes come again."""
         self._check(changes)
+        self._room.claim(len(changes.data) + self._space_of_hashes(changes.hashed), is_whole=self.content == "zeros")
         for first, end in changes.holes if self.content != "zeros" else ():
             content.punch(self._file, first, end)
             content.punch(self._hashes, hash_offset(rounded_up(first)), hash_offset(end))
@@ -107,6 +122,14 @@ class Arriving:
         if self._dirty > WRITE_BEHIND:
             self._dirty = 0
             os.posix_fadvise(self._file, 0, self.done, os.POSIX_FADV_DONTNEED)  # This also begins to write the data.
+
+    def _space_of_hashes(self, ranges: list[Range]) -> int:
+        """Returns the bytes of the further blocks that the hashes of these chunks need. One hash can take a block."""
+        count = 0
+        for first, end in ranges:
+            begin, self._blocks = max(self._blocks, hash_offset(first) // BLOCK), -(-hash_offset(end) // BLOCK)
+            count += self._blocks - begin
+        return count * BLOCK
 
     def _check(self, changes: Changes) -> None:
         _check_ranges([(self.done, changes.end)], 0, self.end, CHUNK)
@@ -137,7 +160,7 @@ class Incoming:
         self, subject: Path, manifest: Manifest, last: Point | None, room: Room, tell: content.Tell, *, is_intact: bool
     ) -> None:
         _check_manifest(manifest)
-        self.room: Final = room
+        self._room: Final = room
         self._path: Final = subject / INCOMING
         self._last: Final = last if last and last.snapshot else None
         self._is_intact: Final = is_intact
@@ -148,6 +171,9 @@ class Incoming:
         earlier = partial.note.copies if (partial := Point(self._path)).snapshot else {}
         kept = (it.path for it in manifest.items if it.path in earlier and all(map(exists, self._pair(it.path))))
         self._note = Note(manifest, {path: earlier[path] for path in kept})
+        room.claim(
+            len(encode(self._note)) + len(manifest.definition.xml if manifest.definition else ""), is_whole=False
+        )
         self._save()
         self._remove_others()
 
@@ -155,7 +181,7 @@ class Incoming:
         return self._path / FILES / path, self._path / HASHES / path
 
     def _save(self) -> None:
-        write_durably(self._path / NOTE, encode(replace(self._note, written=self.room.written)))
+        write_durably(self._path / NOTE, encode(replace(self._note, written=self._room.written)))
         self._saved_at = time.monotonic()
 
     def _remove_others(self) -> None:
@@ -173,6 +199,7 @@ class Incoming:
                 return Progress(offer.mark, "", "unknown")
             return copy if copy.base in ("", offer.base) else replace(copy, content="unknown")
         for path in self._pair(item.path):
+            self._room.claim(BLOCK * len([*takewhile(lambda each: not exists(each), path.parents)]), is_whole=False)
             path.parent.mkdir(0o700, parents=True, exist_ok=True)
         old = self._last.note.copies if self._last else {}
         same = [path for path, each in old.items() if each.mark == offer.base and self._is_intact]
@@ -192,7 +219,9 @@ class Incoming:
     def _clone(self, kind: str, path: str, item: Item) -> None:
         assert self._last is not None
         with self._last.open(kind, path) as source:
-            self.has_copied |= not content.duplicate(source, self._path / kind / item.path, self._tell, self.room.claim)
+            self.has_copied |= not content.duplicate(
+                source, self._path / kind / item.path, self._tell, self._room.claim
+            )
 
     @contextmanager
     def _resized(self, path: Path, size: int) -> Iterator[int]:
@@ -218,7 +247,7 @@ class Incoming:
             content.without_preallocation(file),
             closing(content.Image(path)) as image,
         ):
-            arriving = Arriving(file, hashes, image, copy)
+            arriving = Arriving(file, hashes, image, copy, self._room)
             self._note.copies[item.path] = copy
             self.checkpoint(item, arriving)  # A long copy must not be repeated.
             try:

@@ -73,6 +73,7 @@ class Link:
         self._due = 0.0
         self.tell: Callable[[str], None] | None = None  # Only a sender accepts reports of progress.
         self.traffic = 0
+        self.silence_s = SILENCE_S
         os.set_blocking(writer, False)
         bytes(FRAME_MAX)  # Once glibc has freed so large a block, it keeps the pages of each message for the next one.
 
@@ -88,8 +89,10 @@ class Link:
             poll.register(descriptor, select.POLLIN)
         if writes:
             poll.register(self._writer, select.POLLOUT)
-        if not (events := dict(poll.poll(1000 * SILENCE_S))):
-            raise Disconnected(f"the other side has been silent for {SILENCE_S} s; check its disks and the network")
+        if not (events := dict(poll.poll(1000 * self.silence_s))):
+            raise Disconnected(
+                f"the other side has been silent for {self.silence_s} s; check its disks and the network"
+            )
         for descriptor in self._open & events.keys():
             try:
                 data = os.read(descriptor, STEP)

@@ -81,14 +81,17 @@ def warnings_at(path: str) -> list[str]:
     return [f"warning: {text}" for text in dict.fromkeys(map(points.rule_warning, subjects)) if text]
 
 
-def _newest_points(path: str) -> list[Point]:
+def _newest_points(path: str) -> Iterator[Point]:
+    """Yields the point at a path, or that of each subject which is the newest one at its turn."""
     _refuse_remote(path)
     if not (found := points.find(Path(path))):
         raise ClusterError(
             f"{path} has no point; `corral snapshot list DIRECTORY/` shows those of a target, and the whole copy of "
             f"one has the file `{points.NOTE}` and the directory `{points.HASHES}`"
         )
-    return [points.newest(each) for each in found]
+    for each in found:
+        is_named = each[0].path == Path(path).resolve()
+        yield points.newest(each if is_named else points.points_in(each[0].path.parent) or each)
 
 
 def point_at(path: str) -> Point:
@@ -154,7 +157,8 @@ def store(
     is_trusted: bool,
 ) -> None:
     """Makes a snapshot from a point. The arguments are those of `importing.Import`."""
-    Import(subject, point, adopted, plan, tell, give_up, is_trusted=is_trusted).run()
+    with point.kept():
+        Import(subject, point, adopted, plan, tell, give_up, is_trusted=is_trusted).run()
 
 
 def recover(
@@ -171,4 +175,5 @@ def recover(
         identity.check_name(name)
     found = point_at(point)
     raise_on_signals()
-    return Recovery(found, Order(Path(os.path.abspath(to)), name or "", uri, has_record, **options), tell).run()
+    with found.kept():
+        return Recovery(found, Order(Path(os.path.abspath(to)), name or "", uri, has_record, **options), tell).run()

@@ -5,13 +5,14 @@ Root reads points that belong to the user of the receiver, so no link within a p
 
 import calendar
 import errno
+import fcntl
 import os
 import re
 import shutil
 import stat
 import time
 from collections.abc import Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import cached_property
 from itertools import islice
 from pathlib import Path
@@ -27,7 +28,7 @@ from corral.snapshots.replicas import content, expiry
 from corral.snapshots.replicas.messages import DISPUTE, KEY, Content, hash_offset, rounded_up
 from corral.snapshots.retention import Rule
 from corral.snapshots.sparse import layout
-from corral.snapshots.subject import MANIFEST_MAX, opened
+from corral.snapshots.subject import MANIFEST_MAX, opened, try_lock
 
 RULE: Final = "corral-keep"  # This file has the rule of a target, and shows that a directory is one.
 RULE_MAX: Final = 1000
@@ -42,6 +43,7 @@ MARK: Final = f".{DOUBTED}"  # An empty file has the name of a point and this, i
 EXPIRED: Final = "expired"
 NAME: Final = re.compile(r"([0-9]{6,})-([0-9]{8}T[0-9]{6}Z)")
 TIME: Final = "%Y%m%dT%H%M%SZ"
+KEEP_S: Final = 10  # A reader waits for this time if old points are just being deleted.
 PRUNED_MAX: Final = 4  # If the clock is wrong, one transfer deletes only so many points.
 
 
@@ -96,6 +98,14 @@ class Point:
             if os.readlink(f"/proc/self/fd/{file}") != str(path) or not stat.S_ISREG(os.fstat(file).st_mode):
                 raise Damaged(f"{path} is no regular file of its point")
             yield file
+
+    @contextmanager
+    def kept(self) -> Iterator[None]:
+        """Keeps this point from expiring during the block. It is read all the same where that is not possible."""
+        with ExitStack() as stack:
+            with suppress(OSError):
+                try_lock(stack.enter_context(opened(self.path)), KEEP_S, fcntl.LOCK_SH)
+            yield
 
     @cached_property
     def note(self) -> Note:
@@ -306,15 +316,18 @@ def rule_warning(subject: Path) -> str:
 
 def prune(subject: Path, points: list[Point], now: float, *, is_intact: bool) -> None:
     """Deletes the points that are too old, also on a full filesystem. The caller has the subject's lock. Unless the
-    last point `is_intact`, the one before it stays, because that may be the last good one."""
+    last point `is_intact`, the one before it stays, because that may be the last good one. A point that is `kept`
+    stays until a later session."""
     with suppress(FileNotFoundError):
         shutil.rmtree(trash := subject / EXPIRED)
     dates = [each.dates for each in points]
     old = expiry.expired(dates if is_intact else dates[:-1], _rule_of(subject), now)
-    for index in islice(expiry.dispensable(dates, old), PRUNED_MAX):
-        points[index].path.rename(trash)
-        sync_directory(subject)  # No crash may leave a point without some of its files (REPL-1).
-        shutil.rmtree(trash)
+    with ExitStack() as locks:
+        unused = (index for index in old if try_lock(locks.enter_context(opened(points[index].path)), 0))
+        for index in islice(expiry.dispensable(dates, unused), PRUNED_MAX):
+            points[index].path.rename(trash)
+            sync_directory(subject)  # No crash may leave a point without some of its files (REPL-1).
+            shutil.rmtree(trash)
     for mark in marks_in(subject):
         if not exists(mark.with_suffix("")):
             mark.unlink(missing_ok=True)

@@ -10,7 +10,7 @@ import re
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
@@ -40,6 +40,7 @@ from corral.snapshots.replicas.results import sendable
 from corral.snapshots.subject import try_lock
 
 LOCK_S: Final = 30
+VERIFY_S: Final = 86400  # A silent session without the lock keeps the newest point for at most this time.
 SKEW_S: Final = 86400
 SKEW: Final = "the clocks of this host and of the receiver differ by more than a day, so old points stay; set them"
 OUTDATED: Final = "the sender is older than 0.5.0; upgrade corral on its host, and restart corral-guests there"
@@ -162,8 +163,12 @@ def _state_of(subject: Path, known: list[points.Point], link: Link, hello: Hello
 def _serve_request(subject: Path, link: Link, tell: content.Tell, hello: Hello) -> None:
     state = _state_of(subject, known := points.points_in(subject), link, hello)
     try:
-        link.send(state)
-        request = link.receive()
+        with ExitStack() as stack:
+            if known and not hello.locks:  # The sender may now read the snapshot of that point, to compare the two.
+                stack.enter_context(points.newest(known).kept())
+                link.silence_s = VERIFY_S
+            link.send(state)
+            request = link.receive()
     except Disconnected:
         return  # The sender wanted only the state.
     if hello.locks:
@@ -207,9 +212,7 @@ def _receive_file(link: Link, incoming: Incoming, item: Item) -> None:
             if isinstance(message := link.receive(), Ask):
                 link.send(Hashes(file.hashes_of(message.ranges)))
             else:
-                changes = required(message, Changes)
-                incoming.room.claim(len(changes.data), is_whole=file.content == "zeros")
-                file.apply(changes)
+                file.apply(required(message, Changes))
                 incoming.checkpoint(item, file)
 
 

@@ -266,7 +266,7 @@ class Sender:
         """Reads a snapshot and its point, and returns the path of that point if they are equal. Without a name, it
         takes the snapshot of the newest point."""
         manifest = self._chosen(name)
-        with self._session(manifest, locks=False) as (_, state):
+        with self._session(manifest, locks=False) as (_, state), ExitStack() as stack:  # This keeps the newest point.
             self.sent.warn(state.warning)
             if not (newest := state.newest or state.last):
                 raise ClusterError("the target has no usable newest point of it; see `corral snapshot send`")
@@ -274,10 +274,9 @@ class Sender:
                 raise ClusterError(
                     "the snapshot of the newest point is gone; run `corral snapshot verify` on the target"
                 )
-        digests = []
-        for item in found.items:
-            with self._opened(found, item) as (image, _):
-                digests.append(image.digest(item.path, lambda text: self._tell(f"this host {text}")))
-        with self._session(found, locks=False) as (link, _):
-            link.send(Verify(found.uuid, digests))
-            return link.expect(Done).point
+            # All files are opened first, because the snapshot may expire too.
+            images = {item.path: stack.enter_context(self._opened(found, item))[0] for item in found.items}
+            digests = [it.digest(path, lambda text: self._tell(f"this host {text}")) for path, it in images.items()]
+            with self._session(found, locks=False) as (link, _):  # A receiver of 0.5.0 may have ended the first one.
+                link.send(Verify(found.uuid, digests))
+                return link.expect(Done).point
