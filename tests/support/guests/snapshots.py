@@ -158,6 +158,11 @@ class Subject:
         if not self._is_holder():
             raise OSError("a mount bars a program that has lost its lock")
 
+    def original(self, path):
+        if path not in self.world.files:
+            raise FileNotFoundError(path)
+        return mock.Mock(lstat=lambda: mock.Mock(st_size=self.world.files[path], st_mtime_ns=0, st_ctime=0))
+
     def listing(self):
         return Listing([*self.world.snapshots.values()], {})
 
@@ -301,7 +306,7 @@ class GuestFiles:
     def __init__(self, subject):
         self._world = subject.world
 
-    def sources(self, known, *, skips_missing):
+    def sources(self, known, *, skips_missing=False):
         paths = (each for each in known.disks.values() if each in self._world.files or not skips_missing)
         return [Source(path, path.split("/")[1]) for path in paths]
 
@@ -443,6 +448,7 @@ async def a_stopped_or_restored_guest_gets_one_more_snapshot_for_its_replica(wor
     await world.hosts[1].request("stop", "g")
     await check_captured()
     await roll_back(world.hosts[1], "g", next(iter(world.snapshots)))
+    assert not world.records["g"].captured_at, "REPL-4"
     world.hosts[1].power_off()
     await check_captured()
     await world.hosts[2].request("start", "g")

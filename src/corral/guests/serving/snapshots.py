@@ -1,6 +1,8 @@
 """Makes and schedules the snapshots of protected guests, in the service of one host.
 
 SNAP-5  All disks in the snapshot of a guest have one moment. The guest goes on afterwards, also if its service fails.
+REPL-4  An old replica counts as current only if its guest has neither run nor been changed since its snapshot. The
+        change of a file by another program is noticed within one period.
 """
 
 import asyncio
@@ -18,7 +20,7 @@ from corral.guests.adapters.threads import Threads
 from corral.guests.pure import intent as moves
 from corral.guests.pure import rules
 from corral.guests.pure.activities import OCCUPIED, PAUSES, STANDSTILLS, WORKING, Activity
-from corral.guests.pure.records import NO_SNAPSHOT, PAUSED, UNRESTORED, Guest, Schedule, Wanted
+from corral.guests.pure.records import NO_SNAPSHOT, PAUSED, UNRESTORED, Guest, Wanted
 from corral.guests.serving.chores import LOOK_S, Chores, catching_bugs
 from corral.guests.serving.service import Service
 from corral.snapshots import retention
@@ -34,9 +36,16 @@ LATE_S: Final = 900  # A scheduled snapshot is overdue if it takes longer.
 LATE: Final = f"its scheduled snapshot has waited for {LATE_S} s for a datastore or for other snapshots"
 STANDS: Final = "it may still be frozen or paused for a snapshot, so check its qemu-guest-agent"
 SCHEDULED_MAX: Final = 2  # A host makes so many scheduled snapshots at a time.
+COMPARE_S: Final = 3600  # The files of a stopped guest with a replica are compared this often if it has no schedule.
+UNCOMPARED: Final = "it is not known whether its files have changed since its last snapshot"
+LATE_COMPARISON: Final = f"{UNCOMPARED}, because their comparison has waited for {LATE_S} s for a datastore"
 SHOWN: Final = 3  # The record lists so many snapshots.
 WORKS_MAX: Final = 16  # Further requests are refused, so that those for other commands still get their turns.
 CLOSE_S: Final = 2 * pause.AGENT_S + PAUSE_S
+
+
+def _occasion(guest: Guest) -> object:
+    return guest.schedule, guest.captured_at
 
 
 @final
@@ -51,6 +60,23 @@ class Work:
 
     async def sources(self, definition: Definition, *, skips_missing: bool = False) -> list[Source]:
         return await self.in_thread(self.files.sources)(definition, skips_missing=skips_missing)
+
+    def is_unchanged(self, guest: Guest, now: float) -> bool:
+        """Returns whether the files of a stopped guest are still those of the snapshot of `captured_at`. This blocks.
+
+        A program can set the modification time back, so the change time counts too, unless it lies in the future. That
+        of a file which the guest only reads does not count, because libvirt changes it at the start of other guests."""
+        found = [each for each in self.subject.listing().snapshots if int(each.time) == guest.captured_at]
+        if not found:
+            return False
+        last = found[-1]
+        with suppress(FileNotFoundError):
+            files = {it.path: self.subject.original(it.path).lstat() for it in self.files.sources(guest.definition)}
+            present = {path: (status.st_size, status.st_mtime_ns) for path, status in files.items()}
+            return present == {it.path: (it.size, it.mtime_ns) for it in last.items} and not any(
+                last.time < files[it.path].st_ctime <= now for it in last.items if it.is_written
+            )
+        return False
 
     @asynccontextmanager
     async def draft(
@@ -71,9 +97,11 @@ class GuestSnapshots:
 
     def __init__(self, service: Service) -> None:
         self._service: Final = service
-        self._due: Final[dict[str, tuple[Schedule, float]]] = {}  # Each guest has the time of its next snapshot.
+        # Each guest has the time of its next snapshot or comparison, which is valid while its `_occasion` stays.
+        self._due: Final[dict[str, tuple[object, float]]] = {}
         self._chores: Final = Chores(service)
         self._scheduled: Final = asyncio.Semaphore(SCHEDULED_MAX)
+        self._comparing: Final = asyncio.Semaphore(SCHEDULED_MAX)  # A stopped guest must not delay a running one.
         self._activities: Final = service.activities
         self._is_closed = False
 
@@ -193,16 +221,21 @@ class GuestSnapshots:
             wanted = {(PAUSED, uuid) for uuid in self._activities.guests(*STANDSTILLS)}
             for kind, uuid in wanted:
                 start(kind, uuid, self._release, STANDS)
-            for guest in [each for each in guests.values() if each.schedule or each.restoring]:
+            for guest in [each for each in guests.values() if each.schedule or each.restoring or each.replicas]:
                 wanted.add((NO_SNAPSHOT, guest.uuid))
                 if guest.restoring:
                     start(NO_SNAPSHOT, guest.uuid, finish_restore, UNRESTORED)
-                elif not guest.schedule or not self._is_scheduled_here(guest):
+                elif not (self._is_scheduled_here(guest) or self._is_compared_here(guest)):
                     wanted.discard((NO_SNAPSHOT, guest.uuid))
-                elif (due := self._due.get(guest.uuid)) is None or due[0] != guest.schedule or now >= due[1]:
-                    start(NO_SNAPSHOT, guest.uuid, self._follow_schedule, "its scheduled snapshot has failed")
-                    if now > self._due.setdefault(guest.uuid, (guest.schedule, now))[1] + LATE_S:
-                        self._chores.report(NO_SNAPSHOT, guest.uuid, LATE)
+                elif (due := self._due.get(guest.uuid)) is None or due[0] != _occasion(guest) or now >= due[1]:
+                    if guest.captured_at:
+                        start(NO_SNAPSHOT, guest.uuid, self._compare, UNCOMPARED)
+                    else:
+                        start(NO_SNAPSHOT, guest.uuid, self._follow_schedule, "its scheduled snapshot has failed")
+                    if due is None or due[0] != _occasion(guest):
+                        self._due[guest.uuid] = _occasion(guest), now
+                    elif now > due[1] + LATE_S:
+                        self._chores.report(NO_SNAPSHOT, guest.uuid, LATE_COMPARISON if guest.captured_at else LATE)
             for uuid in [each for each in self._due if (NO_SNAPSHOT, each) not in wanted]:
                 del self._due[uuid]
             service.snapshot_findings = self._chores.keep(wanted)
@@ -213,7 +246,34 @@ class GuestSnapshots:
         if guest.wanted is Wanted.OFF and not guest.runners:
             is_settled = guest.home and not guest.moving  # Otherwise its record would change during the snapshot.
             return bool(is_settled and not guest.captured_at and self._service.targets_of(guest))
-        return self._runs_here(guest)
+        return bool(guest.schedule) and self._runs_here(guest)
+
+    def _is_compared_here(self, guest: Guest) -> bool:
+        service = self._service
+        if not (guest.captured_at and (guest.targets or guest.replicas)) or guest.moving:
+            return False
+        return rules.sending_host(guest, (service.me, *service.peers.hosts.values())) == service.me.node
+
+    async def _compare(self, uuid: str) -> None:
+        """Notes that another program has changed a stopped guest, which then gets another snapshot (REPL-4). This only
+        looks, so it claims neither the guest nor its snapshots, and no command is refused meanwhile."""
+        service = self._service
+        async with self._comparing:
+            if not self._is_compared_here(guest := await service.record(uuid)):
+                return
+            every = guest.schedule.every if guest.schedule else COMPARE_S
+            wait = min(every, RETRY_S)
+            try:
+                with catching_bugs(uuid):
+                    work = Work(service, uuid)
+                    is_unchanged = await work.in_thread(work.is_unchanged)(guest, service.machine.time_of_day())
+                if not is_unchanged:
+                    await service.change(
+                        uuid, lambda now: replace(now, captured_at=0) if now.captured_at == guest.captured_at else now
+                    )
+                wait = every
+            finally:
+                self._due[uuid] = _occasion(guest), service.machine.clock() + wait
 
     async def _follow_schedule(self, uuid: str) -> None:
         """Makes a snapshot unless this period has one. The periods of each guest begin at another time."""
@@ -241,7 +301,7 @@ class GuestSnapshots:
                     await self.create(guest, "", keep if prunes else retention.ALL, retention.SCHEDULE)
                 wait = min(schedule.every, began + schedule.every - machine.time_of_day())
             finally:
-                self._due[uuid] = schedule, machine.clock() + wait
+                self._due[uuid] = _occasion(guest), machine.clock() + wait
 
     async def close(self) -> None:
         """Returns when no guest is paused for a snapshot any more, or after CLOSE_S. No further pause begins."""
