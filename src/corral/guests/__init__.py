@@ -32,20 +32,24 @@ keepers name the module `main`, so these two must not move.
 """
 
 # isort: off
-from corral.guests.pure.census import CENSUS, LOST_LUN, Census, decode_census, is_accounted_for
+from corral.guests.pure.census import (
+    CENSUS, LOST_LUN, UNPROTECTED, Census, UnprotectedList, decode_census, is_accounted_for, unpack_unprotected,
+)  # fmt: skip
 from corral.guests.pure.records import (
     CANNOT_RECEIVE, CANNOT_SEND, CANNOT_START, EVACUATION_S, EVERY_MAX, EVERY_MIN, ISOLATION_S, KEPT_EDIT, NAME,
     NO_SNAPSHOT, OUTDATED, PRIORITY_MAX, RESTART, TAKEN, TARGETS_MAX, UNCHECKED, UNFINISHED_MOVE, UNREACHED, WATCHDOG,
     Host, MoveOrder, Schedule, floor_refusal, needs_watchdog, AT_RISK,
 )  # fmt: skip
 from corral.guests.pure.status import (
-    ACTIVE, NO_SERVICE, GuestStatus, Overview, doubt_about, is_recent, overview, without_place,
+    ACTIVE, NO_SERVICE, GuestStatus, Overview, Unprotected, doubt_about, is_recent, is_reported, overview, unpack,
+    without_place,
 )  # fmt: skip
 
 __all__ = [
     "ACTIVE", "AT_RISK", "CANNOT_RECEIVE", "CANNOT_SEND", "CANNOT_START", "CENSUS", "EVACUATION_S", "EVERY_MAX",
     "EVERY_MIN", "ISOLATION_S", "KEPT_EDIT", "LOST_LUN", "NAME", "NO_SERVICE", "NO_SNAPSHOT", "OUTDATED",
-    "PRIORITY_MAX", "RESTART", "TAKEN", "TARGETS_MAX", "UNCHECKED", "UNFINISHED_MOVE", "UNREACHED", "WATCHDOG",
-    "Census", "GuestStatus", "Host", "MoveOrder", "Overview", "Schedule", "decode_census", "doubt_about",
-    "floor_refusal", "is_accounted_for", "is_recent", "needs_watchdog", "overview", "without_place",
+    "PRIORITY_MAX", "RESTART", "TAKEN", "TARGETS_MAX", "UNCHECKED", "UNFINISHED_MOVE", "UNPROTECTED", "UNREACHED",
+    "WATCHDOG", "Census", "GuestStatus", "Host", "MoveOrder", "Overview", "Schedule", "Unprotected", "UnprotectedList",
+    "decode_census", "doubt_about", "floor_refusal", "is_accounted_for", "is_recent", "is_reported", "needs_watchdog",
+    "overview", "unpack", "unpack_unprotected", "without_place",
 ]  # fmt: skip

@@ -163,6 +163,8 @@ class Keeper:
                 log.error("the guest %r is halted, because this host has lost the cluster and its disks", name)
             if not (is_known and self._qemus.is_halted(name)) and self._qemus.kill(name):  # GUEST-7
                 log.error("the guest %r is killed, because it cannot be kept halted", name)
+                killed = {each: since for each, since in self.promise.killed.items() if each in entries}
+                self._publish(replace(self.promise, killed=killed | {uuid: entries[uuid].since}))
 
     def disarm(self) -> None:
         """Disarms the watchdog. Call this only when no record of a running guest relies on `ends_after` any more."""

@@ -1,16 +1,17 @@
 """Guests that sleep, are paused have crashed or are not protected, and migrations that stand still."""
 
 import asyncio
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 
 import pytest
 
 from corral import ClusterError
 from corral.guests.pure import states
+from corral.guests.pure.census import UNPROTECTED, unpack_unprotected
 from corral.guests.pure.status import Unprotected
-from tests.support.guests import faults
+from tests.support.guests import chores, faults
 from tests.support.guests.faults import virsh
-from tests.support.guests.libvirt import ASLEEP, xml_of
+from tests.support.guests.libvirt import ASLEEP, CD, xml_of
 from tests.support.guests.stories import nodes_of, runs_within
 
 WATCHDOG, NEW = (states.PAUSED, 6), (9, 4)
@@ -191,3 +192,114 @@ def test_an_evacuation_aborts_the_migration_of_a_sleeping_guest_by_virsh():
         assert all(world.executing(name) and not record.restarts for name, record in world.records.items())
 
     faults.play(story)
+
+
+def test_the_cluster_keeps_the_unprotected_guests_of_a_host_that_has_failed():
+    async def story(world):
+        await chores.add_unprotected(world, "desk", 2)
+        await asyncio.sleep(12)
+        with faults.power_lost(world, world.hosts[2]):
+            await asyncio.sleep(30)
+            assert unpack_unprotected(world.permanent[UNPROTECTED.format(2)]).states == {"desk": "running"}
+        await asyncio.sleep(20)
+        assert unpack_unprotected(world.permanent[UNPROTECTED.format(2)]).states == {"desk": "stopped"}
+        await world.hosts[2].request("protect", "desk", xml=world.hosts[2].libvirt.domains["desk"].stored)
+        await asyncio.sleep(12)
+        assert world.permanent[UNPROTECTED.format(2)] is None
+
+    faults.play(story)
+
+
+def test_hosts_without_the_records_report_what_they_know():
+    async def story(world):
+        await world.add_guest("g", 1)
+        one, two, three = world.hosts.values()
+        with chores.records_lost(world, one), chores.records_lost(world, two), chores.records_lost(world, three):
+            await asyncio.sleep(60)
+            status = world.overview().hosts[1]
+            assert ([each.name for each in status.last_known.guests], status.last_known.running) == (["g"], ("g",))
+            assert (world.shown(), 30 < status.at - status.last_known.at < 65) == ({}, True)
+        await asyncio.sleep(5)
+        assert [each.last_known for each in world.overview().hosts.values()] == [None] * 3
+
+    faults.play(story)
+
+
+@pytest.mark.parametrize("delay", [0, 12])
+@pytest.mark.parametrize("verb", ["migrate", "drain"])
+def test_a_host_without_paths_names_its_guests_and_refuses_their_migration(verb, delay):
+    async def story(world):
+        host = world.hosts[1]
+        await world.add_guest("g", 1)
+        await chores.add_unprotected(world, "desk", 1)
+        with faults.lun_lost(world, host):
+            await asyncio.sleep(delay)
+            began = world.now
+            with pytest.raises(ClusterError, match="the LUN of the datastore data does not answer this host"):
+                await host.request(verb, "g")
+            assert world.now - began < (0.1 if delay else 7)
+            await asyncio.sleep(12)
+            for guest in world.shown()["g"], *world.overview().unprotected:
+                assert (guest.state, "its disks hang" in guest.why) == ("paused", True)
+            assert len(world.overview().unprotected) == 1
+            assert "does not answer" in host.service.me.problem
+        await asyncio.sleep(10)
+        assert (world.shown()["g"].state, world.records["g"].destination) == ("running", 0)
+
+    faults.play(story)
+
+
+@pytest.mark.parametrize(
+    ("fault", "kills", "cause"),
+    [
+        (faults.lun_lost, True, "corral has killed it on h1, because its mount of the datastore data has failed"),
+        (faults.lun_lost, False, "corral has killed it on h1, because its mount of the datastore data has failed"),
+        (
+            faults.second_mount_fails,
+            True,
+            "corral has killed it on h1, because its mount of the datastore isos has failed",
+        ),
+        (faults.qemu_crashes, True, "its QEMU has crashed or was killed on h1"),
+    ],
+)
+def test_a_restart_names_its_cause(fault, kills, cause):
+    async def story(world):
+        await world.add_guest("g", 1, devices=CD)
+        world.hosts[1].kills = kills
+        with fault(world, world.hosts[1]):
+            await asyncio.sleep(80)
+        assert world.records["g"].restarts[0].cause == cause
+
+    faults.play(story)
+
+
+def test_a_kill_by_the_keeper_names_its_cause():
+    async def story(world):
+        await world.add_guest("g", 1)
+        with faults.switch_reboots(world, world.hosts[1]):
+            await asyncio.sleep(70)
+            with faults.halted_qemu_continued(world, None):
+                await asyncio.sleep(10)
+        await runs_within(world, "g", 60)
+        assert "could not keep it halted" in world.records["g"].restarts[0].cause
+
+    faults.play(story)
+
+
+def test_the_destination_of_an_aborted_migration_reports_no_crash():
+    async def story(world):
+        await world.add_guest("g", 1)
+        world.never_converge.add("g")
+        migration = asyncio.create_task(virsh(world.hosts[1], "migrate", "g", world.hosts[2]))
+        await asyncio.sleep(5)
+        world.hosts[2].libvirt.crash(world.hosts[2].libvirt.domains["g"])  # libvirt reports an abort in this way.
+        await virsh(world.hosts[1], "abort_migration", "g")
+        with suppress(ClusterError):
+            await migration
+        await asyncio.sleep(5)
+        assert (nodes_of(world, "g"), world.shown()["g"].why, world.records["g"].restarts) == ([1], "", ())
+
+    lines = []
+    faults.play(story, story=lines)
+    assert any("its migration to h2 has failed or was aborted" in each for each in lines)
+    assert not any("has crashed" in each for each in lines)

@@ -4,6 +4,7 @@ import asyncio
 from contextlib import contextmanager
 from functools import partial
 from itertools import product
+from math import inf
 from unittest.mock import AsyncMock, patch
 
 import pytest
@@ -625,7 +626,69 @@ async def a_foreign_overlay_of_an_idle_disk_blocks_no_restart(world):
     await runs_within(world, "g", 140)
 
 
+async def a_host_dies_after_a_copy_that_its_service_has_not_seen(world):
+    host = world.hosts[1]
+    await world.add_guest("g", 1)
+    await asyncio.sleep(100)
+    with faults.service_hangs(world, host):
+        await virsh(host, "switch_image", "g", "/data/copy")
+        host.power_off()
+    await asyncio.sleep(300)
+    assert "/data/copy may be a newer copy" in world.shown()["g"].why
+    world.images["g"] = "/data/g"  # The operator gives the copy up.
+    await world.hosts[2].request("start", "g", force=True)
+    await runs_within(world, "g", 10)
+
+
+async def add_unprotected(world, name, node):
+    world.images[name] = f"/data/{name}"
+    await virsh(world.hosts[node], "define", xml_of(name, world.images[name], 16))
+    await virsh(world.hosts[node], "start", name)
+
+
+async def images_of_the_same_size_block_no_restart(world):
+    """All images are written until the failure, and all clocks agree."""
+    nodes = {"g": 1, "protected": 1, "beside": 1, "stopped": 1, "elsewhere": 3, "new": 2}
+    world.sizes = dict.fromkeys(nodes, 1 << 30)
+    for host in world.hosts.values():
+        host.offset = 0
+    for name in ("g", "protected"):
+        await world.add_guest(name, 1)
+    for name in ("beside", "stopped", "elsewhere"):
+        await add_unprotected(world, name, nodes[name])
+    await asyncio.sleep(15)
+    for name in ("stopped", "elsewhere"):
+        await virsh(world.hosts[nodes[name]], "stop", name)
+    await asyncio.sleep(15)
+    world.hosts[1].power_off()
+    world.hosts[2].service._unprotected._images = AsyncMock(return_value=frozenset())  # It has not seen the next one.
+    await add_unprotected(world, "new", 2)
+    for name, node in nodes.items():
+        world.note_write(world.hosts[node], name)
+    for name in ("g", "protected"):
+        await runs_within(world, name, 110)
+    assert [world.records[name].attempts[1:] for name in ("g", "protected")] == [(), ()], "GUEST-2"
+
+
+async def an_unknown_file_blocks_no_start_after_an_end_that_was_seen(world):
+    await world.add_guest("g", 1)
+    world.written["/data/unknown"] = "g", inf
+    with faults.lun_lost(world, world.hosts[1]):
+        await runs_within(world, "g", 90, not_on=1)
+    await asyncio.sleep(10)
+    (host,) = world.executing("g")
+    await host.request("stop", "g")
+    await asyncio.sleep(10)
+    host.power_off()
+    await asyncio.sleep(30)
+    await world.hosts[1].request("start", "g")
+    await runs_within(world, "g", 10)
+
+
 STORIES = (
+    a_host_dies_after_a_copy_that_its_service_has_not_seen,
+    images_of_the_same_size_block_no_restart,
+    an_unknown_file_blocks_no_start_after_an_end_that_was_seen,
     a_move_outlasts_a_crash_while_libvirt_is_slow,
     a_move_outlasts_the_crash_of_an_undefined_guest,
     a_host_without_the_records_reports_the_end_of_a_copy,

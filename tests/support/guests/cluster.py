@@ -9,8 +9,11 @@ from msgspec.structs import replace
 
 import corral
 from corral.base.ids import MemberId
+from corral.base.time import SECOND
+from corral.guests.adapters.diskcopies import POSSIBLE_COPY
 from corral.guests.adapters.images import last_in_use
 from corral.guests.adapters.ledger import Promise
+from corral.guests.pure import rules
 from corral.guests.pure.records import Records, Sighting
 from corral.snapshots import inventory
 from corral.snapshots.definition import Obstacle, first_tie, gravest
@@ -71,6 +74,14 @@ class Cluster:
         await self._answer()
         host, now = self._host, self._world.now
         return corral.HostState(host.lease > now, max(0, now - host.contact), self._world.proofs, False)
+
+    async def ask(self, what):
+        """The mount of isos uses the same paths as that of data."""
+        assert what == "disks"
+        await self._answer()
+        host, mounts = self._host, (each for each in self._host.mounts() if each.state != "failed")
+        waited = 0 if host.silent_since is None else self._world.now - host.silent_since
+        return [{"filesystem": each.filesystem, "waited_ns": int(waited * SECOND)} for each in mounts]
 
     async def mounts(self):
         await self._answer()
@@ -226,12 +237,19 @@ class Store:
         return self._world.sightings.get(node, Sighting())
 
     async def late_overlay(self, guest, seen, mountpoints, in_use):
-        if self._world.foreign_overlays.get(guest.uuid, -inf) >= last_in_use(
-            guest.definition.disks["vda"], guest, seen
-        ):
+        world, disk = self._world, guest.definition.disks["vda"]
+        since, top = last_in_use(disk, guest, seen), world.images[guest.uuid]
+        if world.foreign_overlays.get(guest.uuid, -inf) >= since:
             return "a foreign overlay may have newer data"
-        top = self._world.images[guest.uuid]
-        return f"the overlay {top} may have newer data" * is_overlay(top, guest.definition.disks["vda"])
+        if is_overlay(top, disk):
+            return f"the overlay {top} may have newer data"
+        if rules.may_have_unknown_copy(guest, seen):
+            named = {path for each in world.records.values() if not isinstance(each, str) for path in each.images}
+            named.update(path for each in world.sightings.values() for path in each.unprotected or ())
+            for path, (size, at) in sorted(world.written.items()):
+                if size == world.size_of(guest.uuid) and at >= since and path not in named | world.locked_images():
+                    return POSSIBLE_COPY.format(path, disk)
+        return ""
 
     async def confirmed(self, definition, in_use):
         scratch = self._world.scratch.get(definition.uuid, ())

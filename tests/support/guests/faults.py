@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from corral import ClusterError
 from corral.guests.pure.records import End, Wanted
+from corral.snapshots.definition import Obstacle
 from tests.support.guests.libvirt import CD, LAN, LOCAL_CD, LOCAL_DISK, SECRET, USB
 from tests.support.guests.world import World
 
@@ -158,9 +159,11 @@ def service_stopped(world, host):
 def _held(process):
     if process is not None:
         process.loop.hold()
-    yield
-    if process is not None:
-        process.loop.release()
+    try:
+        yield
+    finally:
+        if process is not None:
+            process.loop.release()
 
 
 def service_hangs(world, host):
@@ -258,6 +261,18 @@ async def snapshot_by_hand(world, host, uuid):
     await virsh(host, "switch_image", uuid, world.images[uuid] + ".s")
 
 
+async def copy_by_hand(world, host, uuid):
+    """The guest switches to a copy of its disk. Often its host then fails before the service has seen that."""
+    copying = virsh(host, "switch_image", uuid, f"/data/copy{world.scheduler.steps}")
+    if world.rng.random() < 0.5:
+        await copying
+        return
+    with service_hangs(world, host):
+        await copying
+    with power_lost(world, host):
+        await asyncio.sleep(world.rng.choice((5, 150)))
+
+
 async def snapshot_by_command(world, host, uuid):
     await host.request("merge" if world.images[uuid].endswith(".overlay") else "snapshot", uuid)
 
@@ -290,7 +305,7 @@ async def back_up(world, host, uuid):
 
 ACTIONS = (
     stop_by_hand, stop_by_command, start_by_hand, start_by_command, start_by_command, migrate_by_hand,
-    migrate_by_command, snapshot_by_hand, snapshot_by_command, drain, edit, edit, eject, plug, back_up,
+    migrate_by_command, snapshot_by_hand, snapshot_by_command, drain, edit, edit, eject, plug, back_up, copy_by_hand,
 )  # fmt: skip
 
 
@@ -361,6 +376,9 @@ def check_end(world, touched):
             assert shown[uuid].why
         elif record.wanted is Wanted.ON and "overlay" in shown[uuid].why + record.definition.obstacle:
             assert "overlay" in shown[uuid].why
+        elif record.definition.obstacle_kind is Obstacle.DISPUTED and record.wanted is Wanted.ON:
+            assert world.images[uuid] != record.definition.disks["vda"], f"GUEST-2: the record of {uuid} is right"
+            assert world.images[uuid] in shown[uuid].why
         elif record.obstacle and record.wanted is Wanted.ON:
             raise AssertionError(f"GUEST-2: {uuid} stays suspended: {shown[uuid]}")
         else:

@@ -380,6 +380,9 @@ class Libvirt:
         )
         domain.live = domain.live.replace(f"<mirror><source file='{image}'/></mirror>", "")
         self.changes += 1
+        if old.endswith(".overlay") and image == old.removesuffix(".overlay"):  # A merge removes the overlay.
+            self.world.written.pop(old, None)
+        self.world.note_write(self.host, uuid)
         self.world.note(f"{uuid} writes to {image}")
 
 

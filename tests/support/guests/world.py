@@ -63,6 +63,7 @@ class Host:
         self.entries, self._stored, self.edits, self.protected, self.isos = {}, {}, {}, None, "working"
         self.libvirt = self.service = self.service_process = self.keeper = self.keeper_process = self.port = None
         self.viewer = self.status = self.promise = self.resets_at = self.restarts_until = self.lun_lost_at = None
+        self.silent_since = None
         self.lease = self.contact = self.isolated_at = -1e6
         self.mount, self.members, self._view = "waiting", None, None
 
@@ -237,7 +238,8 @@ class World:
     """`stopped` has the guests that must not be started, each with its host if it was stopped by hand. `marks` has
     the guest of each edit, snapshot and checkpoint. `scratch` has the scratch files of the backups of each guest.
     `slow_images` has the seconds in which the images of a guest open. `foreign_overlays` has the time of an overlay in
-    another directory that a guest does not use. A migration to one of the `deaf_hosts` stands still."""
+    another directory that a guest does not use. A migration to one of the `deaf_hosts` stands still. `written` has the
+    virtual size and the time of each image that a guest has switched to. Only guests in `sizes` can share a size."""
 
     def __init__(self, seed, hosts=3, fencing="keys", story=None):
         self.rng, self.story, self.scheduler, self.loops = random.Random(seed), story, Scheduler(), []
@@ -251,6 +253,7 @@ class World:
         self.starts, self.resets, self.active_at = [], [], 0
         self.slow_images, self.never_converge, self.deaf_hosts = {}, set(), set()
         self.foreign_overlays, self.sightings, self.unseen_ends = {}, {}, set()
+        self.written, self.sizes = {}, {}
         self.permanent, self.without_permanent = {}, set()  # The corrald of these nodes refuses permanent statuses.
         self.abandoned_for = ()  # Each shorter trail leads to a LUN that has returned after it was given up.
         self.owners = {}  # Each guest with a local disk or a device has the node of these.
@@ -314,6 +317,21 @@ class World:
             return domain.is_halted or (domain.continued_at and self.now < domain.continued_at + NOTICE_S)
 
         return [host for host, domain in self.with_qemu(uuid).items() if not is_halted(domain)]
+
+    def size_of(self, uuid):
+        return self.sizes.get(uuid, uuid)
+
+    def note_write(self, host, uuid):
+        self.written[self.images[uuid]] = self.size_of(uuid), self.now + host.offset
+
+    def locked_images(self):
+        return {
+            parse(domain.live).disks.get("vda")
+            for host in self.hosts.values()
+            if host.is_on and (host.node in self.members or host.restarts_until)
+            for domain in host.libvirt.domains.values()
+            if domain.qemu and domain.lock == host.failures
+        }
 
     def overview(self):
         return overview({node: host.status for node, host in self.hosts.items() if host.status and node in self.quorum})
@@ -403,6 +421,7 @@ class World:
         if host.has_corrald and host.has_key and reaches_disk:
             host.contact = max(host.contact, now)
         host.lun_lost_at = (host.lun_lost_at or now) if is_member and self.has_array and not host.has_lun else None
+        host.silent_since = None if reaches_disk else host.silent_since or now
         is_refused = host.has_corrald and reaches_disk and not host.has_key and self.fencing != "power"
         has_lost = host.mount == "working" and (is_refused or now > (host.lun_lost_at or now) + DISK_TIMEOUT)
         if has_lost or now > (host.restarts_until or now):
@@ -489,6 +508,9 @@ class World:
             record = self.records[uuid]
             # The record lacks an edit that removes a disk in use.
             waiting = self.hosts[record.home].libvirt.domains[uuid].stored if record.definition.stored_disks else ""
+            if record.definition.obstacle_kind is definition.Obstacle.DISPUTED:  # The home keeps all until a decision.
+                domain = self.hosts[record.home].libvirt.domains[uuid]
+                waiting += "".join((*domain.snapshots, *domain.checkpoints))
             assert mark in kept + waiting + self.text_of(record.definition), f"GUEST-9: {mark} of {uuid} is lost"
             if mark not in kept and (home := self.hosts.get(record.home)):
                 domain = home.libvirt.domains[uuid]

@@ -211,6 +211,14 @@ PLANTS = (
         chores.a_host_dies_just_after_a_copy_or_a_snapshot_into_another_directory,
     ),
     Plant(
+        "copies_are_overlooked", "GUEST-4", rules, "may_have_unknown_copy", "return not is_reported", "return False",
+        chores.a_host_dies_after_a_copy_that_its_service_has_not_seen,
+    ),
+    Plant(
+        "a_reported_end_is_doubted", "GUEST-2", rules, "may_have_unknown_copy", "not is_reported and ", "",
+        chores.an_unknown_file_blocks_no_start_after_an_end_that_was_seen,
+    ),
+    Plant(
         "the_last_disks_are_ignored", "GUEST-4", Recorder, "_moved_before_end", "last is None", "True",
         chores.a_move_that_was_never_seen_outlasts_its_former_definition,
     ),

@@ -52,7 +52,7 @@ def test_the_census_follows_the_records_and_outlasts_all_services():
         await asyncio.sleep(5)
         await world.hosts[2].request("unprotect", "h")
         await asyncio.sleep(1)
-        assert world.permanent == {CENSUS: None}
+        assert world.permanent[CENSUS] is None
 
     faults.play(story)
 

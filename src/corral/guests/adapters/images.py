@@ -231,10 +231,21 @@ def last_in_use(disk: str, guest: Guest, seen: Sighting) -> float:
 
 def late_overlay(guest: Guest, seen: Sighting, mountpoint: str, in_use: Collection[str]) -> str:
     """Searches a datastore for an overlay that the guest may have written to after its disks were last recorded.
-    Returns a sentence about that overlay, or "".
+    Returns a sentence about that overlay, or ""."""
+    for path, disks in late_files(guest, seen, mountpoint, in_use):
+        with suppress(OSError):
+            if (below := backing_file(path)) and any(os.path.samefile(below, each) for each in disks):
+                return Obstacle.NEWER_OVERLAY.format(path)
+    return ""
 
-    An overlay is ignored if it has not changed since `last_in_use`. It is also ignored if the disk below it was written
-    later, because a guest writes only to the top of a backing chain."""
+
+def late_files(
+    guest: Guest, seen: Sighting, mountpoint: str, in_use: Collection[str]
+) -> Iterator[tuple[str, list[str]]]:
+    """Yields each file on a datastore to which the guest may have switched, with the disks that it may have replaced.
+
+    A file is ignored if it has not changed since `last_in_use`. It is also ignored if the disk was written later,
+    because a guest no longer writes to a disk that it has left."""
     known = guest.definition
     written = {path: os.path.getmtime(path) for path in known.disks.values() if _is_found(path)}
     created = min(written.values(), default=guest.recorded_at) - SNAPSHOT_S
@@ -243,9 +254,8 @@ def late_overlay(guest: Guest, seen: Sighting, mountpoint: str, in_use: Collecti
         with suppress(OSError):
             changed = os.path.getmtime(path)
             disks = [disk for disk, at in written.items() if changed >= max(at - LAG_S, last_in_use(disk, guest, seen))]
-            if disks and (below := backing_file(path)) and any(os.path.samefile(below, each) for each in disks):
-                return Obstacle.NEWER_OVERLAY.format(path)
-    return ""
+            if disks:
+                yield path, disks
 
 
 def _without(paths: Iterable[str], others: Iterable[str]) -> Iterator[str]:

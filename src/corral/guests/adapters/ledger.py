@@ -23,7 +23,8 @@ SETTLED_S: Final = 1  # Two changes of a directory within a shorter time may lea
 class Entry(msgspec.Struct, frozen=True):
     """The local note that a guest may run on this host. The host has written the guest's record at the time `since` or
     later, and corrald had this `incarnation` then. With `is_evacuated`, the guest was told to end because its host
-    shuts down. With `is_killed`, its QEMU has got SIGKILL for that reason."""
+    shuts down. With `is_killed`, its QEMU has got SIGKILL for that reason. `cause` is the reason for
+    which corral has killed it, and `datastores` are those of its record."""
 
     name: str
     boot: str
@@ -33,6 +34,8 @@ class Entry(msgspec.Struct, frozen=True):
     incarnation: int = 0
     is_evacuated: bool = False
     is_killed: bool = False
+    cause: str = ""
+    datastores: tuple[str, ...] = ()
 
     def may_run(self, boot: str) -> bool:
         return self.boot == boot and not self.end
@@ -44,7 +47,8 @@ class Promise(msgspec.Struct, frozen=True):
     explain why it cannot.
 
     `contact` is the last time at which this host was certainly not isolated. `halted` has the name of each guest that
-    the keeper has halted, by UUID. `device` is the watchdog that it has opened last."""
+    the keeper has halted, by UUID. `device` is the watchdog that it has opened last. `killed` has the `since` of each
+    entry whose QEMU it has killed."""
 
     ends_after: float = 0
     contact: float = 0
@@ -52,6 +56,7 @@ class Promise(msgspec.Struct, frozen=True):
     can_arm: bool = False
     halted: dict[str, str] = {}
     device: str = ""
+    killed: dict[str, float] = {}
 
 
 @final

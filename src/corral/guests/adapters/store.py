@@ -25,15 +25,18 @@ from typing import Final, NamedTuple, final
 import msgspec
 
 from corral import ClusterError
-from corral.guests.adapters import images, needs
+from corral.guests.adapters import diskcopies, images, needs
 from corral.guests.adapters.threads import Threads
 from corral.guests.hook import DIRECTORY
+from corral.guests.pure import rules
 from corral.guests.pure.records import Guest, Records, Sighting, Trail
 from corral.snapshots.definition import Definition
 from corral.snapshots.durable import sync_directory, write_whole
-from corral.snapshots.paths import exists
+from corral.snapshots.paths import exists, is_symlink
 
 UUID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+SIGHTING: Final = re.compile(r"sighting\.([0-9]+)")
+SIGHTING_S: Final = 2  # A start waits at most this long for a sighting, whose host may have lost its paths.
 RECORD_MAX: Final = 1 << 20
 RESERVE: Final = 4 << 20  # A file of this size makes room for records on a full datastore.
 PIECE: Final = 128 << 10  # It shrinks by so much at a time, because the guests take all space that a record leaves.
@@ -113,6 +116,8 @@ class Store:
         # Each set of datastores has its own threads, so that one that hangs delays only its own guests.
         self._for_images: Final = defaultdict[frozenset[str], Threads](lambda: Threads(4))
         self._for_searches: Final = defaultdict[str, Threads](lambda: Threads(4))
+        self._for_sighting_of: Final = defaultdict[int, Threads](lambda: Threads(1))
+        self._sighted: list[int] = []  # These nodes have a sighting.
         self._compared_at = -math.inf
 
     @property
@@ -141,8 +146,10 @@ class Store:
             with suppress(OSError):
                 _provide_reserve(directory / "reserve")
         if (listed := _stamp(directory)) != self._listed:
+            names = os.listdir(directory)
+            self._sighted = [int(found[1]) for found in map(SIGHTING.fullmatch, names) if found]
             # A listing may miss a name that is replaced meanwhile, so the known names are tried too.
-            for uuid in {*filter(UUID.fullmatch, os.listdir(directory)), *self._cached}:
+            for uuid in {*filter(UUID.fullmatch, names), *self._cached}:
                 if uuid not in self._cached or self._cached[uuid][0] != _stamp(f"{directory}/{uuid}"):
                     self._load(directory / uuid)
             self._listed = listed
@@ -206,18 +213,32 @@ class Store:
     @_for_sightings
     def write_sighting(self, node: int, sighting: Sighting) -> None:
         """Stores the list of images that are in use on a host. The file is overwritten in place, because a rename would
-        change the directory, and all hosts would then check all records. The checksum of zlib detects a torn write, and
-        zlib ignores trailing bytes from an earlier, longer list."""
-        with open(os.open(self._place.directory() / f"sighting.{node}", os.O_WRONLY | os.O_CREAT, 0o600), "wb") as file:
+        lock a directory that all hosts use. The checksum of zlib detects a torn write, and zlib ignores trailing bytes
+        from an earlier, longer list.
+
+        The file lies in a subdirectory, because a listing of the records would wait for its lock. Readers follow a
+        link, which has the name under which version 0.5.0 reads and writes the file."""
+        directory, name = self._place.directory(), f"sightings/{node}"
+        if not exists(directory / "sightings"):
+            (directory / "sightings").mkdir(0o700, exist_ok=True)
+        with open(os.open(directory / name, os.O_WRONLY | os.O_CREAT, 0o600), "wb") as file:
             file.write(zlib.compress(msgspec.json.encode(sighting)))
             file.flush()
             os.fsync(file.fileno())
+        if not is_symlink(link := directory / f"sighting.{node}"):
+            link.unlink(missing_ok=True)
+            link.symlink_to(name)
+            sync_directory(directory)
 
-    @_in_thread
-    def sighting(self, node: int) -> Sighting:
-        """Returns the last sighting of a host, or an empty one if that cannot be read."""
+    async def sighting(self, node: int) -> Sighting:
+        """Returns the last sighting of a host, or an empty one if that cannot be read in time."""
+
+        def read() -> bytes:
+            return (self._place.directory() / f"sighting.{node}").read_bytes()
+
         with suppress(OSError, zlib.error, msgspec.DecodeError):
-            packed = (self._place.directory() / f"sighting.{node}").read_bytes()
+            async with asyncio.timeout(SIGHTING_S):
+                packed = await self._for_sighting_of[node](read)()
             return msgspec.json.decode(zlib.decompress(packed), type=Sighting)
         return Sighting()
 
@@ -240,13 +261,13 @@ class Store:
         with _lock(min(old, new)), _lock(max(old, new)):
             _require_present(place, old)
             _clear(new, datastore, before)
-            for path in _shared_files(old):
+            for path in _records_in(old):
                 _write(new / path.name, path.read_bytes())
             _provide_reserve(new / "reserve")
             sync_directory(new)
             for directory in (old, new):
                 _write_trail(directory, (*before, datastore))
-            for path in _shared_files(old):  # The old records must stay invalid even if their trail is removed.
+            for path in _records_in(old):  # The old records must stay invalid even if their trail is removed.
                 os.truncate(path, 0)
 
     @_in_thread
@@ -257,7 +278,7 @@ class Store:
         new, before = Place(mountpoint, trail).directory(), (*trail, trail[-1])
         with _lock(new):
             if _trail_in(new) != (*before, datastore):  # Otherwise another host, or an interrupted call, has done it.
-                if any(each.stat().st_size for each in new.iterdir() if UUID.fullmatch(each.name)):
+                if any(each.stat().st_size for each in _records_in(new)):
                     raise ClusterError(
                         f"{new} has other records, or the copies of an interrupted drain. They have the XML of their "
                         "guests, so rename that directory if no service uses it, and repeat the command"
@@ -278,13 +299,28 @@ class Store:
     async def late_overlay(
         self, guest: Guest, seen: Sighting, places: Mapping[str, str], in_use: Collection[str]
     ) -> str:
+        """Searches all datastores for an overlay or a copy that may have newer data than the recorded disks of a guest.
+        Returns a sentence about that file, or "". `seen` is the sighting of the guest's last host."""
+        named = await self._named_images(guest, seen) if rules.may_have_unknown_copy(guest, seen) else None
+
+        def find(mountpoint: str) -> str:
+            overlay = images.late_overlay(guest, seen, mountpoint, in_use)
+            return overlay if overlay or named is None else diskcopies.late_copy(guest, seen, mountpoint, named)
+
         async def search(mountpoint: str) -> str:
             with suppress(TimeoutError):
                 async with asyncio.timeout(None if places[mountpoint] in guest.definition.datastores else SEARCH_S):
-                    return await self._for_searches[mountpoint](images.late_overlay)(guest, seen, mountpoint, in_use)
+                    return await self._for_searches[mountpoint](find)(mountpoint)
             return ""
 
         return max(await asyncio.gather(*map(search, places)), default="")
+
+    async def _named_images(self, guest: Guest, seen: Sighting) -> set[str]:
+        """Returns the images that the last read records and the sightings of all hosts name."""
+        records = (record for _, record in list(self._cached.values()) if isinstance(record, Guest))
+        named = guest.images.union(*(each.images for each in records))
+        sightings = await asyncio.gather(*(self.sighting(node) for node in self._sighted if node != guest.home))
+        return named.union(*(each.unprotected or () for each in (seen, *sightings)))
 
     @_for_times
     def refreshed(self, definitions: Sequence[Definition]) -> list[Definition]:
@@ -352,8 +388,8 @@ def _lock(directory: Path) -> Iterator[None]:
         sync_directory(directory)
 
 
-def _shared_files(directory: Path) -> list[Path]:
-    return [each for each in directory.iterdir() if UUID.fullmatch(each.name) or each.stem == "sighting"]
+def _records_in(directory: Path) -> list[Path]:
+    return [each for each in directory.iterdir() if UUID.fullmatch(each.name)]
 
 
 def _trail_in(directory: Path) -> tuple[str, ...]:
@@ -375,10 +411,10 @@ def _clear(directory: Path, datastore: str, before: Trail) -> None:
     trail `before`, which ends with their present datastore, so that no service uses this directory yet. Raises
     ClusterError if the directory has records that may be in use."""
     trail = _trail_in(directory)
-    if len(trail) > len(before) or (trail[-1:] in ((), (datastore,)) and _shared_files(directory)):
+    if len(trail) > len(before) or (trail[-1:] in ((), (datastore,)) and _records_in(directory)):
         raise ClusterError(f"{directory} has other records; remove that directory if no service uses it")
     _write_trail(directory, before)
-    for path in _shared_files(directory):
+    for path in _records_in(directory):
         path.unlink()
 
 

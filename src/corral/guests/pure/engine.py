@@ -137,7 +137,7 @@ class Restarter:
         if (own := guest.runner_on(me.node)) and (end := rules.end_in_testimony(guest, own, me, is_own=True)):
             # The result of a start that is under way shows whether an unknown end was only a failed start.
             is_undecided = end is End.UNKNOWN and guest.uuid in facts.starting
-            guest = guest if is_undecided else rules.ended(guest, own, end, facts.label)
+            guest = guest if is_undecided else rules.ended(guest, own, end, facts.label, me)
         if (domain := facts.domains.get(guest.uuid)) and domain.is_up:
             guest = rules.running(guest, template)
         if (own := guest.runner_on(me.node)) and own.boot == me.boot:
@@ -165,7 +165,7 @@ class Restarter:
             if host := facts.others.get(runner.node):
                 guest = rules.with_reported_images(guest, runner, host)
             if end := self._end_of(facts, guest, runner):
-                guest = rules.ended(guest, runner, end, facts.label)
+                guest = rules.ended(guest, runner, end, facts.label, host)
         if guest.starter not in (0, facts.me.node):  # `rules.admitted` refuses a late start by a removed starter.
             lasted = self._lasted(facts, "starter", guest.uuid, guest.version)
             if lasted >= STARTER_S or guest.starter not in self._members:

@@ -221,6 +221,22 @@ class Guest(msgspec.Struct, frozen=True):
         stays in the definition, so that it counts again after a change of `hosts` (GUEST-4)."""
         return self.definition.doubt if self.is_pinned else self.definition.obstacle
 
+    @property
+    def images(self) -> set[str]:
+        """Returns the paths of all images that the record names, also those of backups, block jobs and a move."""
+        known = self.definition
+        moved = (path for each in (self.moving.files if self.moving else ()) for path in (each.old_name, each.new_name))
+        disks = *known.disks.values(), *(known.stored_disks or {}).values()
+        return {
+            *disks,
+            *known.backing,
+            *known.on_datastores,
+            *known.backups,
+            *known.running_backup,
+            *known.mirrors,
+            *moved,
+        }
+
     def may_use(self, node: int) -> bool:
         return node in self.hosts or not self.hosts
 
@@ -247,10 +263,14 @@ class Records(NamedTuple):
 
 class Sighting(msgspec.Struct, frozen=True):
     """The images that the running guests of a host were seen to use as their disks, no earlier than the time of day
-    `at`. If an overlay of such an image has not changed since then, the guest has not switched to that overlay."""
+    `at`. If an overlay or a copy of such an image has not changed since then, the guest has not switched to that file.
+
+    `unprotected` has the images of the host's guests without a record, whether they run or not. It is None if the host
+    does not list them, as in version 0.5.0."""
 
     at: float = 0
     images: frozenset[str] = frozenset()
+    unprotected: frozenset[str] | None = None
 
 
 class Domain(NamedTuple):
@@ -272,12 +292,14 @@ class Domain(NamedTuple):
 
 class Testimony(msgspec.Struct, frozen=True):
     """The report of a host about its guests, by UUID. The host has asked its libvirt no earlier than `at`. `images` has
-    the result of `definition.image_digests` for the present or the last run of each guest."""
+    the result of `definition.image_digests` for the present or the last run of each guest. `causes` has the reason for
+    which corral has killed a guest."""
 
     at: float
     active: frozenset[str]
     ends: dict[str, End]
     images: dict[str, frozenset[str]] = {}
+    causes: dict[str, str] = {}
 
 
 # These are the kinds of a Finding. A reader ignores a kind that it does not know.

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from corral import ClusterError
 from corral.guests.pure import intent as moves
 from corral.guests.pure.recording import in_place_of, is_behind
-from corral.guests.pure.records import TARGETS_MAX, End, Guest, Host, Restoring, Runner, Schedule, Wanted
+from corral.guests.pure.records import TARGETS_MAX, End, Guest, Host, Restoring, Runner, Schedule, Sighting, Wanted
 from corral.snapshots.definition import Definition, Obstacle, digest, image_digests, replaces_disk
 from corral.snapshots.replicas.results import Replica
 
@@ -33,6 +33,8 @@ REASONS: Final = {
     End.LOST: "its host {} has failed",
     End.UNKNOWN: "it has ended on {} for an unknown reason, perhaps on purpose",
 }
+KILLED: Final = "corral has killed it on {}, because {}"
+UNARRIVED: Final = "its migration to {} has failed or was aborted"
 
 
 class Start(Enum):
@@ -150,9 +152,18 @@ def with_reported_images(guest: Guest, runner: Runner, host: Host) -> Guest:
     return guest if is_known else replace(guest, definition=replace(known, obstacle=Obstacle.UNRECORDED.value))
 
 
-def ended(guest: Guest, runner: Runner, end: End, label: Label) -> Guest:
+def may_have_unknown_copy(guest: Guest, seen: Sighting) -> bool:
+    """Returns whether a guest may have switched to a copy of a disk that its last host could not report (GUEST-4).
+    `seen` is the sighting of that host. A host that outlives the QEMU reports its last images. A sighting of version
+    0.5.0 lacks the unprotected guests, whose disks would all pass for copies."""
+    is_reported = not guest.definition.was_running or guest.end in (End.CRASHED, End.EVACUATED)
+    return not is_reported and (seen.unprotected is not None or not seen.at)
+
+
+def ended(guest: Guest, runner: Runner, end: End, label: Label, reporter: Host | None = None) -> Guest:
     """Removes a host whose QEMU has certainly ended from a guest's record, and decides whether the guest should start
-    again. If the guest is later found running on another host, `running` corrects that decision."""
+    again. If the guest is later found running on another host, `running` corrects that decision. `reporter` is the
+    announcement of that host."""
     if end is End.LOST and not runner.is_watched:
         end = End.UNKNOWN
     if end is End.UNKNOWN and runner.is_incoming:
@@ -169,6 +180,10 @@ def ended(guest: Guest, runner: Runner, end: End, label: Label) -> Guest:
     wanted = Wanted.FAILED if end in (End.UNKNOWN, End.MIGRATED) else Wanted.ON
     attempts = () if end in (End.EVACUATED, End.LOST) else guest.attempts
     reason = REASONS[end].format(label(runner.node))
+    if end is End.CRASHED and reporter and reporter.testimony and (cause := reporter.testimony.causes.get(guest.uuid)):
+        reason = KILLED.format(label(runner.node), cause)
+    elif end in (End.CRASHED, End.FAILED) and runner.is_incoming and guest.runners:
+        reason = UNARRIVED.format(label(runner.node))  # libvirt kills the QEMU of the destination after an abort.
     reason = guest.reason if guest.reason.startswith(f"{reason}: ") else reason  # That one has the error of libvirt.
     return replace(guest, wanted=wanted, attempts=attempts, end=end, reason=reason)
 

@@ -3,6 +3,7 @@
 import math
 import zlib
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Final, Literal, NamedTuple
 
 import msgspec
@@ -21,8 +22,8 @@ LATE_S: Final = 900  # The transfer of a replica may take so long.
 ACTIVE: Final = ("running", "paused", "starting", "stopping")
 NO_SERVICE: Final = "no host runs the service corral-guests (docs/workloads/high-availability.md)"
 
-# No record shows "paused", so `overview` takes it from the findings.
-State = Literal["running", "paused", "starting", "waiting", "stopping", "stopped", "failed", "damaged"]
+# No record shows "paused", so `overview` takes it from the findings. No service publishes "unknown".
+State = Literal["running", "paused", "starting", "waiting", "stopping", "stopped", "failed", "damaged", "unknown"]
 
 
 class GuestStatus(msgspec.Struct, frozen=True):
@@ -74,20 +75,40 @@ class Unprotected(msgspec.Struct, frozen=True):
     why: str = ""
 
 
-def unprotected(domain: Domain, datastores: tuple[str, ...]) -> Unprotected:
-    why = "a request of a disk has failed" if domain.has_io_error else domain.pause
+def unprotected(domain: Domain, datastores: tuple[str, ...], hang: str) -> Unprotected:
+    """`hang` is a sentence if the disks of the guest do not answer."""
+    why = "a request of a disk has failed" if domain.has_io_error else domain.pause or ("" if domain.end else hang)
     state = "stopped" if domain.end else "paused" if why else "running"
     return Unprotected(domain.name, state, 0, domain.memory, datastores, why)
 
 
+class LastKnown(msgspec.Struct, frozen=True):
+    """The knowledge of a host that cannot read the records. They had these `guests` at the time of day `at`. The guests
+    with the names in `running` run on that host now."""
+
+    at: float
+    guests: tuple[GuestStatus, ...]
+    running: tuple[str, ...]
+
+
+def without_history(guest: GuestStatus) -> GuestStatus:
+    return replace(guest, restarts=(), snapshots=(), replicas=())
+
+
 class HostStatus(msgspec.Struct, frozen=True):
     """The status that the service of one host publishes. `pid` identifies that service among the peers of the port.
-    `unprotected` is None if the host does not know those guests, or has no room for them."""
+    `unprotected` is None if the host does not know those guests, or has no room for them.
+
+    The status was published at the time of day `at`. `libvirt_at` is set while libvirt does not answer, to the time of
+    its last answer. A time of 0 is not known."""
 
     host: Host
     pid: int
     guests: tuple[GuestStatus, ...]
     unprotected: tuple[Unprotected, ...] | None = None
+    at: float = 0
+    libvirt_at: float | None = None
+    last_known: LastKnown | None = None
 
 
 class Overview(NamedTuple):
@@ -137,7 +158,8 @@ def status_of(guest: Guest, wait: str, label: Label) -> GuestStatus:
 
 def pack(status: HostStatus) -> bytes:
     """Compresses a status. With thousands of guests, it leaves out the oldest snapshots, and then the oldest restarts,
-    until the result fits. At last it replaces the errors of replicas, and leaves out the unprotected guests."""
+    until the result fits. At last it replaces the errors of replicas, and leaves out the unprotected guests and
+    the last known ones."""
     times = sorted(restart.at for guest in status.guests for restart in guest.restarts)
     made = sorted(at for guest in status.guests for at, _ in guest.snapshots)
     while len(packed := zlib.compress(msgspec.json.encode(status))) > PACKED_MAX and (made or times):
@@ -152,7 +174,7 @@ def pack(status: HostStatus) -> bytes:
         guests = (replace(it, replicas=tuple(map(_shortened, it.replicas))) for it in status.guests)
         packed = zlib.compress(msgspec.json.encode(status := replace(status, guests=tuple(guests))))
     if len(packed) > PACKED_MAX:
-        packed = zlib.compress(msgspec.json.encode(replace(status, unprotected=None)))
+        packed = zlib.compress(msgspec.json.encode(replace(status, unprotected=None, last_known=None)))
     return packed
 
 
@@ -160,16 +182,19 @@ def _shortened(replica: Replica) -> Replica:
     return replace(replica, error=replica.error and "the log of the service corral-guests has the cause")
 
 
+def unpack(data: bytes) -> HostStatus | None:
+    """Returns None for an invalid or empty status."""
+    with suppress(zlib.error, msgspec.DecodeError, ValueError, RecursionError):
+        return msgspec.json.decode(zlib.decompressobj().decompress(data, UNPACKED_MAX), type=HostStatus)
+    return None
+
+
 def overview(statuses: Mapping[int, ProgramStatus]) -> Overview:
     """Merges the statuses of all hosts. Two hosts report each guest, and the report with the newer record is used."""
     hosts = {}
     for node, status in sorted(statuses.items()):
-        try:
-            content = zlib.decompressobj().decompress(status.data * status.is_fresh, UNPACKED_MAX)
-            shown = msgspec.json.decode(content, type=HostStatus)
-        except zlib.error, msgspec.DecodeError, ValueError, RecursionError:
-            continue
-        hosts[node] = replace(shown, host=with_floor(shown.host))
+        if status.is_fresh and (shown := unpack(status.data)):
+            hosts[node] = replace(shown, host=with_floor(shown.host))
     if len(datastores := {each.host.records for each in hosts.values()}) > 1:
         problem = f"the hosts keep the records on {' and '.join(sorted(datastores))}, and must all name one datastore"
         hosts = {

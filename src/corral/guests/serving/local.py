@@ -3,10 +3,11 @@ datastore, so it goes on while one hangs."""
 
 import asyncio
 import logging
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
 from contextlib import suppress
 from typing import Final, NamedTuple, final
 
+import msgspec
 from msgspec.structs import replace
 
 import corral
@@ -31,8 +32,13 @@ LIBVIRT_S: Final = 15  # libvirt counts as hanging after this time.
 GRACE_SHARE: Final = 5 / 6  # A planned restart may take this share of the time after which the keeper halts guests.
 ARM_S: Final = 10  # A start waits at most this long for the keeper.
 RETRY_IO_S: Final = 10
+HANG_NS: Final = 5_000_000_000  # A disk hangs if a request has waited for this time.
+ASK_S: Final = 1
 NO_OPTIONS: Final = "its mount of the datastore {} lacks the options rw,lost=kill,grace={}"
 HALTED: Final = "its host has lost the cluster network and the LUN, and has halted it until the record can be written"
+HANGS: Final = "the LUN of the datastore {} does not answer this host"
+GUEST_HANGS: Final = "its disks hang, because the LUN of the datastore {} does not answer its host"
+UNHALTED: Final = "its host had lost the cluster network and the LUN, and could not keep it halted"
 
 log = logging.getLogger("corral.guests")
 
@@ -63,10 +69,19 @@ class Observation(NamedTuple):
     domains: dict[str, Domain]
 
 
+class _Disk(msgspec.Struct, frozen=True):
+    """An item of corrald's answer to the question `disks`. `waited_ns` is the age of its oldest open request."""
+
+    filesystem: str
+    waited_ns: int = 0
+
+
 @final
 class LocalHost:
     """Tracks the guests, the mounts and the cluster state of this host. `entries` has the guests that may run here.
-    `promise` is the last known state of the keeper process, and `trail` ends with the datastore of the records."""
+    `promise` is the last known state of the keeper process, and `trail` ends with the datastore of the records.
+    `hanging` has the datastores whose disks do not answer. libvirt has last answered at the time of day
+    `answered_at`."""
 
     def __init__(self, cluster: corral.Cluster, hypervisor: Hypervisor, ledger: Ledger, machine: Machine) -> None:
         self._cluster: Final = cluster
@@ -89,10 +104,43 @@ class LocalHost:
         self._io_errors: dict[str, str] = {}
         self.seen = Observation(None, {})
         self._libvirt_problem = "its libvirt has not answered yet"
+        self.answered_at = 0.0
+        self.hanging: frozenset[str] = frozenset()
+        self._needs: dict[str, tuple[str, ...]] = {}  # This has the datastores of each protected guest.
+        self._failed: set[str] = set()
+        self._failed_at: Final[dict[str, float]] = {}  # The last failure of each datastore was found at this time.
+        self._examined_ends: dict[str, Entry] = {}
 
     async def read_state(self) -> None:
         self.state = await self._cluster.host()
         self.promise = self._ledger.promise()
+        self.hanging = await self._find_hanging()
+
+    async def _find_hanging(self) -> frozenset[str]:
+        disks = msgspec.convert(await self._cluster.ask("disks"), list[_Disk])
+        return frozenset(each.filesystem for each in disks if each.waited_ns >= HANG_NS)
+
+    def hang_of(self, datastores: Iterable[str]) -> str:
+        """Returns a sentence about a guest with these datastores if one of them hangs, or ""."""
+        names = sorted(self.hanging.intersection(datastores))
+        return GUEST_HANGS.format(names[0]) if names else ""
+
+    async def unless_hanging[T](self, datastores: Iterable[str], work: Callable[[], Awaitable[T]]) -> T:
+        """Returns the result of `work`, which needs the records and these datastores. Raises OSError with the cause if
+        the records are not mounted, and as soon as one of these LUNs hangs."""
+        needed, task = {self.trail[-1], *datastores}, None
+        try:
+            while not (hanging := needed & await self._find_hanging()) and self.trail[-1] in self.mounts:
+                task = task or asyncio.ensure_future(work())
+                if (await asyncio.wait([task], timeout=ASK_S))[0]:
+                    break
+            if task is not None and task.done():
+                return task.result()
+            cause = HANGS.format(min(hanging)) if hanging else self.lack_of(self.trail[-1])
+            raise OSError(f"{cause}; see `corral health`")
+        finally:
+            if task is not None:
+                task.cancel()
 
     def needs_mounts(self) -> bool:
         """Returns whether `find_mounts` must run although corrald has reported no change. That is so if the kernel's
@@ -104,6 +152,7 @@ class LocalHost:
         """Reads the mounts, and kills each guest that has a file open on a failed mount (GUEST-7). Usually the mount
         option `lost=kill` has killed those guests already."""
         began, mounts = self._machine.clock(), await self._cluster.mounts()
+        self._note_failures(mounts)
         devices = self._table = self._machine.devices()
         failed = {devices[each.path] for each in mounts if each.state == "failed" and each.path in devices}
         self.mounts = {each.filesystem: each for each in mounts if each.state != "failed" and each.path in devices}
@@ -117,14 +166,45 @@ class LocalHost:
             async with asyncio.timeout(LIBVIRT_S):
                 names = [each.name for each in entries]
                 lost = await self._machine.qemus.with_failed_files(names, self._datastores.keys(), failed)
-                for entry in (each for each in self.entries.values() if each.name in lost and each.since < began):
-                    self.kill(entry.name, "its mount has failed")
+                for entry in [each for each in self.entries.values() if each.name in lost and each.since < began]:
+                    self.kill(entry.name, self._mount_failure(entry) or "its mount has failed")
                 self._search_is_due = bool(failed)
+
+    def _note_failures(self, mounts: Iterable[corral.Mount]) -> None:
+        failed = {each.filesystem for each in mounts if each.state == "failed"}
+        self._failed_at.update(dict.fromkeys(failed - self._failed, self._machine.clock()))
+        self._failed = failed
+
+    def _mount_failure(self, entry: Entry) -> str:
+        """Returns a sentence if a mount that a guest needs has failed since its start, or ""."""
+        names = [name for name in entry.datastores if self._failed_at.get(name, entry.since) > entry.since]
+        return f"its mount of the datastore {names[0]} has failed" if names else ""
+
+    async def _find_causes(self) -> dict[str, str]:
+        """Returns the reason for each guest that corral has killed. libvirt reports a crash if the keeper or a failed
+        mount has done that, and can be faster than corrald's report of the failure."""
+        boot = self._machine.boot
+        ended = {
+            uuid: it for uuid, it in self.entries.items() if (it.boot, it.end, it.cause) == (boot, End.CRASHED, "")
+        }
+        if new := {uuid: entry for uuid, entry in ended.items() if self._examined_ends.get(uuid) != entry}:
+            with suppress(corral.ClusterError, TimeoutError):
+                async with asyncio.timeout(ASK_S):
+                    self._note_failures(await self._cluster.mounts())
+                self._examined_ends = ended
+        for uuid, entry in new.items():
+            cause = UNHALTED if self.promise.killed.get(uuid) == entry.since else self._mount_failure(entry)
+            if cause and self.entries.get(uuid) is entry:
+                self._put(uuid, replace(entry, cause=cause))
+        return {uuid: entry.cause for uuid, entry in self.entries.items() if entry.cause}
 
     def kill(self, name: str, reason: str) -> bool:
         """Kills the QEMU of a guest, and returns whether there was one."""
         if is_killed := self._machine.qemus.kill(name):
             log.error("the guest %r is killed, because %s", name, reason)
+            for uuid, entry in list(self.entries.items()):
+                if entry.name == name and not entry.cause:
+                    self._put(uuid, replace(entry, cause=reason))
         return is_killed
 
     def misses_qemu(self, uuid: str) -> bool:
@@ -156,6 +236,8 @@ class LocalHost:
     def problems(self) -> Iterator[str]:
         """Yields the reasons why this host cannot run protected guests."""
         yield from filter(None, (self.lack_of(self.trail[-1]), self._libvirt_problem))
+        if self.trail[-1] in self.hanging:
+            yield HANGS.format(self.trail[-1])
         if needs_watchdog(self.state.proofs) and not (self.promise.ends_after or self.promise.can_arm):
             yield f"not all of its fence methods switch it off, and {self.promise.problem or 'it has no watchdog'}"
 
@@ -163,6 +245,10 @@ class LocalHost:
         """Yields findings about the guests of this host that are halted, or paused by a fault."""
         if self.promise.halted:
             yield Finding(PAUSED, HALTED, tuple(sorted(self.promise.halted.values())))
+        for datastore in sorted(self.hanging):
+            entries = (self.entries[uuid] for uuid in self.active())
+            if names := sorted(each.name for each in entries if datastore in each.datastores):
+                yield Finding(PAUSED, GUEST_HANGS.format(datastore), tuple(names))
         for name, error in self._io_errors.items():
             yield Finding(PAUSED, f"{error}, and it continues when that cause is removed", (name,))
         for domain in (each for uuid, each in self.seen.domains.items() if each.pause and uuid in self.entries):
@@ -177,7 +263,8 @@ class LocalHost:
                 self.promise = self._ledger.promise()
                 for uuid in self.promise.halted.keys() & domains.keys():  # GUEST-1
                     domains[uuid] = domains[uuid]._replace(is_up=False)
-                seen = Observation(self._testimony(began, domains, entries), domains)
+                testimony, self.answered_at = self._testimony(began, domains, entries), self._machine.time_of_day()
+                seen = Observation(replace(testimony, causes=await self._find_causes()), domains)
                 await self._hypervisor.check_hook()
         except (corral.ClusterError, TimeoutError) as error:
             problem = str(error) or f"its libvirt has not answered in {LIBVIRT_S} s"
@@ -260,7 +347,9 @@ class LocalHost:
     def note_start(self, uuid: str, name: str, runner: Runner) -> None:
         """Notes in the ledger that a guest may run here. Raises OSError if that fails, because the keeper could not
         halt a guest without this entry."""
-        self._ledger.put(uuid, entry := Entry(name, runner.boot, runner.since, incarnation=runner.incarnation))
+        datastores = self._needs.get(uuid, ())
+        entry = Entry(name, runner.boot, runner.since, incarnation=runner.incarnation, datastores=datastores)
+        self._ledger.put(uuid, entry)
         self.entries[uuid] = entry
 
     async def wait_guarded(self) -> None:
@@ -314,12 +403,15 @@ class LocalHost:
             with suppress(OSError):
                 self._ledger.set_protected(protected)
                 self.protected = protected
+        self._needs = {uuid: guest.definition.datastores for uuid, guest in records.guests.items()}
         for uuid, entry in list(self.entries.items()):
             guest = records.guests.get(uuid)
             is_needed = uuid in records.damaged or (guest is not None and (guest.runner_on(node) or uuid in active))
             is_needed = is_needed or uuid in self.promise.halted  # Without its entry, the keeper would continue it.
             if not is_needed and (entry.since < read_at or entry.boot != self._machine.boot):
                 self._put(uuid, None)
+            elif guest is not None and entry.datastores != self._needs[uuid]:
+                self._put(uuid, replace(entry, datastores=self._needs[uuid]))
 
     def _put(self, uuid: str, entry: Entry | None) -> None:
         """Stores or removes an entry. It only logs an error, so that a full local disk does not hide the end of a

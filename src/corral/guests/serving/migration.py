@@ -3,8 +3,9 @@
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Any, Final, final
 
 from msgspec.structs import replace
@@ -182,7 +183,7 @@ class Mover:
         service, copy = self._service, await self._copy_of(guest)
         if copy.live is None:
             raise ClusterError("it has just ended or migrated; try again when it runs")
-        if reason := (await service.checker.reasons_to_stay([copy]))[guest.uuid]:
+        if reason := (await self._unless_hanging(guest, partial(service.checker.reasons_to_stay, [copy])))[guest.uuid]:
             raise ClusterError(reason)
 
         def prepared(guest: Guest) -> Guest:
@@ -192,11 +193,17 @@ class Mover:
                 raise ClusterError(TOO_MANY)
             return replace(guest, definition=replace(new, lacks_snapshots=bool(packed)), returns_to=returns_to)
 
-        target = await self._reserve(guest.uuid, node, {}, prepared)
+        target = await self._unless_hanging(guest, partial(self._reserve, guest.uuid, node, {}, prepared))
         await service.peers.notify()
         if copy.snapshots:
             await self._hypervisor.forget_snapshots(guest.uuid, copy.snapshots)
         return target
+
+    async def _unless_hanging[T](self, guest: Guest, work: Callable[[], Awaitable[T]]) -> T:
+        """Refuses the migration of a guest whose disks or records hang here. A host that shuts down waits for them
+        instead, because a refusal would shut the guest down."""
+        service = self._service
+        return await (work() if service.is_leaving else service.local.unless_hanging(guest.definition.datastores, work))
 
     def _origin(self, guest: Guest) -> int:
         """Returns the host to which a guest should return after maintenance. That is this host, unless the guest has
@@ -259,7 +266,7 @@ class Mover:
     async def _next_to_drain(self) -> Guest | None:
         service, me = self._service, self._service.me.node
         can_read = service.local.entries or service.me.has_records
-        records = (await service.store.read()).guests if can_read else {}
+        records = (await service.local.unless_hanging((), service.store.read)).guests if can_read else {}
         here = {uuid: guest for uuid, guest in records.items() if guest.runner_on(me) or _can_be_handed_over(guest, me)}
         self._stuck = {uuid: reason for uuid, reason in self._stuck.items() if uuid in here}
         guests = [guest for uuid, guest in here.items() if uuid not in self._stuck]

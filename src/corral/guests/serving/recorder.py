@@ -120,7 +120,8 @@ class Recorder:
         copies = {uuid: it for uuid, it in copies.items() if seen.domains[uuid].is_up == (it.live is not None)}
         copies |= {uuid: without_jobs(it, own[uuid]) for uuid, it in copies.items() if own[uuid].moving}
         running = (each.live for each in copies.values() if each.live)
-        self.sighting = Sighting(at, frozenset(path for each in running for path in each.disks.values()))
+        if in_use := frozenset(path for each in running for path in each.disks.values()):
+            self.sighting = Sighting(at, in_use)
         coming = {uuid: new for uuid, it in copies.items() if (new := _coming(own[uuid], me, it))}
         found |= {uuid: new for uuid, it in coming.items() if (new := _unexamined(own[uuid], me, it))}
         unchanged = []

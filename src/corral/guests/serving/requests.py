@@ -246,7 +246,7 @@ class Requests:
 
     async def _migrate(self, request: verbs.Migrate) -> Reply:
         """Migrates a running guest. For a stopped one, only the definition moves."""
-        guest = await self._guest(request.name)
+        guest = await self._service.local.unless_hanging((), partial(self._guest, request.name))
         if request.node and not guest.runners:
             line = await self.mover.hand_over(guest, request.node)
             return Reply([line], version=(await self._service.record(guest.uuid)).version)

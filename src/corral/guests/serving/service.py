@@ -81,7 +81,7 @@ class Service:
         self.activities: Final = Activities()
         self.recorder: Final = Recorder(hypervisor, store, self.local, ledger, self.activities)
         self.checker: Final = Checker(hypervisor, store, self.local, self.recorder, machine.clock, self._scene)
-        self._unprotected: Final = UnprotectedGuests(hypervisor, self.local)
+        self._unprotected: Final = UnprotectedGuests(cluster, hypervisor, self.local)
         self._due: Final = asyncio.Event()
         self.wake: Final = self._due.set
         self._census: Final = CensusTaker(cluster, self.local, machine.clock, self._scene, self.wake)
@@ -91,6 +91,7 @@ class Service:
         self._engine: Final = Restarter()
         self._tasks: Final = asyncio.TaskGroup()
         self.records = Records({}, {})
+        self._read_at = 0.0  # `records` was read at this time of day.
         self.drains_until = 0.0
         self._members: corral.Members
         self._publishing: asyncio.Task[None]
@@ -117,7 +118,7 @@ class Service:
             self._publishing = tasks.create_task(self._publish())
             loops = self._restart(), self._watch_libvirt(), self._watch_mounts(), self._watch_mount_table()
             checks = self.local.retry_io(), self.checker.watch_guests(), self.checker.watch_hosts()
-            counts = self._census.run(), self._unprotected.run()
+            counts = self._census.run(), self._unprotected.run(), self._unprotected.keep_status(self._members.me)
             for loop in (*loops, *checks, *counts, self._store_sightings(), self.peers.run(answer)):
                 tasks.create_task(loop)
             async for members in changes:
@@ -219,17 +220,28 @@ class Service:
                 testimony = None if self._has_records else await self.local.testify()
                 await self.peers.announce(replace(me := self.me, testimony=testimony))
                 shown = status.HostStatus(
-                    me, self.peers.pid, self._guests if me.has_records else (), self._unprotected.guests
-                )
+                    me, self.peers.pid, self._guests if me.has_records else (), self._unprotected.guests,
+                    libvirt_at=None if self.local.seen.testimony else self.local.answered_at,
+                    last_known=None if me.has_records else self._last_known(),
+                )  # fmt: skip
                 if me.problem and (published[0] is None or me.problem != published[0].host.problem) and not me.is_away:
                     log.warning("this host takes no guests: %r", me.problem)
                 if shown != published[0] or self.machine.clock() >= published[1] + VALID_S / 3:
-                    await self._cluster.set_status(NAME, status.pack(shown), valid=VALID_S)
+                    packed = status.pack(replace(shown, at=self.machine.time_of_day()))
+                    await self._cluster.set_status(NAME, packed, valid=VALID_S)
                     published = shown, self.machine.clock()
             except corral.ClusterError as error:
                 log.warning("the status of this host is not renewed: %s", error)
                 await asyncio.sleep(STATE_S)
             await _wait(self._stepped, STATE_S if self.me.takes_guests else 2 * BUSY_S)
+
+    def _last_known(self) -> status.LastKnown | None:
+        """Returns the last known protected guests, unless another host can read the records."""
+        if any(each.has_records for each in self.peers.hosts.values()):
+            return None
+        guests = (status.without_history(status.status_of(it, "", self.label)) for it in self.records.guests.values())
+        running = (it.name for uuid, it in self.local.seen.domains.items() if it.is_up and uuid in self.local.entries)
+        return status.LastKnown(self._read_at, tuple(guests), tuple(sorted(running)))
 
     async def _watch_mounts(self) -> None:
         while True:
@@ -248,13 +260,18 @@ class Service:
                     await self._look(self.local.find_mounts)
 
     async def _store_sightings(self) -> None:
-        """Regularly stores which images are in use here, so that an unused overlay of one blocks no restart. A failed
-        write is harmless, because the earlier sighting stays true."""
+        """Stores which images are in use here, regularly and after a change, so that an unused overlay or the image of
+        another guest blocks no restart. A failed write is harmless, because the earlier sighting stays true."""
+        last, due = None, 0.0
         while True:
-            await asyncio.sleep(SIGHTING_S)
-            if self.recorder.sighting.images and self._has_records:
+            await asyncio.sleep(STATE_S)
+            sighting = replace(self.recorder.sighting, unprotected=self._unprotected.images)
+            content = sighting.images, sighting.unprotected, self.datastore
+            is_due = (sighting.images or sighting.unprotected) and (content != last or self.machine.clock() >= due)
+            if is_due and self._has_records and self.datastore not in self.local.hanging:
+                last, due = content, self.machine.clock() + SIGHTING_S
                 with suppress(OSError):
-                    await self.store.write_sighting(self._members.me, self.recorder.sighting)
+                    await self.store.write_sighting(self._members.me, sighting)
 
     async def _look(self, observe: Callable[[], Awaitable[None]]) -> None:
         """Calls `observe`, and requests a step of the engine if the state of this host has changed."""
@@ -315,6 +332,7 @@ class Service:
         newer one."""
         read_at, starting, had_left = self.machine.clock(), self.activities.guests(Activity.START), self._has_left
         records = self.records = await self.store.read()
+        self._read_at = self.machine.time_of_day()
         self._settle_hook(records)
         if self._members.active and self._engine.needs_write(records.guests.values()):
             await self.store.write_mark()
@@ -402,7 +420,8 @@ class Service:
             if not await self.store.replace(old.uuid, old, new):
                 break
             if new.reason != old.reason and new.reason:
-                log.warning("the guest %r does not run: %r", new.name, new.reason)
+                state = "stays on its host" if any(each.is_up for each in new.runners) else "does not run"
+                log.warning("the guest %r %s: %r", new.name, state, new.reason)
             if new.starter == facts.me.node and new.uuid not in facts.starting:
                 self.activities.begin(new.uuid, Activity.START)
                 self._tasks.create_task(self._start(new, facts.domains))

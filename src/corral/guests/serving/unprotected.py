@@ -1,11 +1,16 @@
-"""Finds the guests of this host that write to a datastore and are not protected, so that `guest list` can name them."""
+"""Finds the guests of this host that write to a datastore and are not protected. `guest list` names them, also after a
+failure of this host, and the search for copies leaves their images alone."""
 
 import asyncio
+import logging
+from collections.abc import Mapping
 from contextlib import suppress
 from typing import Final, final
 
-from corral import ClusterError
+from corral import Cluster, ClusterError
+from corral.guests.adapters import pools
 from corral.guests.adapters.hypervisor import Hypervisor
+from corral.guests.pure.census import UNPROTECTED, pack_unprotected
 from corral.guests.pure.records import Domain
 from corral.guests.pure.status import Unprotected, unprotected
 from corral.guests.serving.local import LocalHost
@@ -13,15 +18,20 @@ from corral.guests.serving.local import LocalHost
 LOOK_S: Final = 5
 SLOW_S: Final = 30
 
+log = logging.getLogger("corral.guests")
+
 
 @final
 class UnprotectedGuests:
-    """Follows the observations of `local`, and asks libvirt only about the guests without a record."""
+    """Follows the observations of `local`, and asks libvirt only about the guests without a record. `images` has
+    their disks as libvirt has last reported them, or None before that."""
 
-    def __init__(self, hypervisor: Hypervisor, local: LocalHost) -> None:
+    def __init__(self, cluster: Cluster, hypervisor: Hypervisor, local: LocalHost) -> None:
+        self._cluster: Final = cluster
         self._hypervisor: Final = hypervisor
         self._local: Final = local
         self._datastores: dict[str, tuple[str, ...]] | None = None
+        self.images: frozenset[str] | None = None
 
     def _others(self) -> dict[str, Domain] | None:
         """Returns the guests without a record by UUID, or None if libvirt or the records have not shown them."""
@@ -36,7 +46,8 @@ class UnprotectedGuests:
         if (others := self._others()) is None or (self._datastores is None and others):
             return None
         found = self._datastores or {}
-        return tuple(unprotected(domain, found[uuid]) for uuid, domain in others.items() if found.get(uuid))
+        listed = ((domain, found[uuid]) for uuid, domain in others.items() if found.get(uuid))
+        return tuple(unprotected(domain, datastores, self._local.hang_of(datastores)) for domain, datastores in listed)
 
     async def run(self) -> None:
         """Runs until it is cancelled. Each change in libvirt causes a new observation, so an old one needs no work."""
@@ -48,5 +59,31 @@ class UnprotectedGuests:
                     async with asyncio.timeout(SLOW_S):
                         names = {uuid: domain.name for uuid, domain in others.items()}
                         found = await self._hypervisor.datastores(names, self._local.places()) if names else {}
+                        self.images = await self._images({uuid: names[uuid] for uuid in found if found[uuid]})
                 self._datastores = found
             await asyncio.sleep(LOOK_S)
+
+    async def _images(self, names: Mapping[str, str]) -> frozenset[str]:
+        """Reads one guest at a time, because the restarts share this connection to libvirt."""
+        found = set[str]()
+        for uuid, name in names.items():
+            for live, stored, *_ in (await self._hypervisor.copies({uuid: name})).values():
+                found.update(path for each in (live, stored) if each for path in pools.resolved(each).disks.values())
+        return frozenset(found)
+
+    async def keep_status(self, node: int) -> None:
+        """Keeps the names and the states in a permanent status, until it is cancelled."""
+        name, last_error = UNPROTECTED.format(node), ""
+        stored: set[bytes | None] | None = None  # The nodes have these copies.
+        while True:
+            await asyncio.sleep(LOOK_S)
+            try:
+                if stored is None:
+                    stored = {each.data for each in (await self._cluster.statuses(name)).values()} or {None}
+                if (guests := self.guests) is not None and stored != {data := pack_unprotected(guests)}:
+                    stored = None
+                    await self._cluster.set_status(name, data, valid=None)
+                    stored = {data}
+            except ClusterError as error:
+                if last_error != (last_error := str(error)):
+                    log.warning("the cluster will not know the unprotected guests after a failure here: %s", error)

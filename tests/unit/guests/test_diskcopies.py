@@ -1,0 +1,116 @@
+"""The sightings, and the search for a copy of a disk that a record lacks, on real files (GUEST-4)."""
+
+import asyncio
+import fcntl
+import os
+import shutil
+import subprocess
+import time
+import zlib
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from corral.guests.adapters import store
+from corral.guests.adapters.qemu import FLOCK
+from corral.guests.adapters.store import Store
+from corral.guests.pure.records import End, Guest, MovedFile, Moving, Sighting, Stage
+from corral.snapshots.definition import Definition
+from tests.unit.guests.domains import UUID, xml_with
+
+OTHER = UUID.replace("1", "2")
+needs_qemu = pytest.mark.skipif(not shutil.which("qemu-img"), reason="needs qemu-img")
+
+
+def image(path, kind="qcow2", size="64M", *options):
+    path.parent.mkdir(exist_ok=True)
+    subprocess.run(["qemu-img", "create", "-q", "-f", kind, *options, str(path), size], check=True)
+    return str(path)
+
+
+def record(uuid, disk, kind="qcow2"):
+    xml = xml_with(f"<disk type='file'><driver type='{kind}'/><source file='{disk}'/><target dev='vda'/></disk>")
+    known = Definition(uuid, uuid, xml, 0, {"vda": disk}, ("data",), was_running=True)
+    return Guest(known, 1, end=End.LOST, recorded_at=time.time() - 100)
+
+
+@pytest.fixture
+def kept(tmp_path, monkeypatch):
+    monkeypatch.setattr(os.path, "ismount", lambda _: True)
+    made = Store()
+    made.use(str(tmp_path), ("data",))
+    return made
+
+
+def search(kept, guest):
+    async def run():
+        await kept.read()
+        return await kept.late_overlay(guest, await kept.sighting(guest.home), {kept.mountpoint: "data"}, ())
+
+    return asyncio.run(run())
+
+
+@needs_qemu
+@pytest.mark.parametrize("old", ["raw", "qcow2"])
+@pytest.mark.parametrize("new", ["raw", "qcow2"])
+def test_a_recent_file_with_the_virtual_size_of_the_disk_is_doubted(kept, tmp_path, old, new):
+    guest = record(UUID, image(tmp_path / "web", old), old)
+    image(tmp_path / "larger", new, "65M")
+    os.utime(image(tmp_path / "earlier", new), (0, guest.recorded_at - 1))
+    assert search(kept, guest) == ""
+    assert image(tmp_path / "other/copy", new) in search(kept, guest)
+    stopped = replace(guest, definition=replace(guest.definition, was_running=False))
+    assert search(kept, stopped) == search(kept, replace(guest, end=End.CRASHED)) == ""
+
+
+@needs_qemu
+def test_a_file_with_a_known_purpose_is_no_copy(kept, tmp_path):
+    guest, other = record(UUID, image(tmp_path / "web")), record(OTHER, image(tmp_path / "db"))
+    moved = MovedFile("", "", str(tmp_path / "db"), image(tmp_path / "moved"), 0, 0)
+    os.link(moved.new_name, tmp_path / ".corral-move-1-0")
+    asyncio.run(kept.replace(OTHER, None, replace(other, moving=Moving("1", Stage.MIRRORING, (moved,)))))
+    image(tmp_path / "overlay", "qcow2", "64M", "-b", "db", "-F", "qcow2")
+    for node in 1, 2:
+        asyncio.run(kept.write_sighting(node, Sighting(1, unprotected=frozenset([image(tmp_path / f"desk{node}")]))))
+    with open(path := image(tmp_path / "in-use"), "rb") as file:
+        fcntl.fcntl(file, fcntl.F_OFD_SETLK, FLOCK.pack(fcntl.F_RDLCK, os.SEEK_SET, 100, 1, 0))  # QEMU takes this lock.
+        assert search(kept, guest) == ""
+    assert path in search(kept, guest)
+
+
+@needs_qemu
+def test_a_copy_stays_in_doubt_if_only_the_sighting_has_it(kept, tmp_path):
+    guest, copy = record(UUID, image(tmp_path / "web")), image(tmp_path / "copy")
+    asyncio.run(kept.write_sighting(1, Sighting(time.time() + 60, frozenset([copy]), frozenset())))
+    assert copy in search(kept, guest)
+
+
+@needs_qemu
+def test_the_sightings_work_beside_those_of_the_previous_release(kept, tmp_path):
+    guest, desk = record(UUID, image(tmp_path / "web")), image(tmp_path / "desk")
+    asyncio.run(kept.read())
+    (file := tmp_path / ".guests/sighting.1").write_bytes(zlib.compress(b'{"at":5.0,"images":["/a"]}'))
+    assert asyncio.run(kept.sighting(1)) == Sighting(5, frozenset(["/a"]))
+    assert search(kept, guest) == "", "its unprotected guests are not known"
+    asyncio.run(kept.write_sighting(1, Sighting(6, frozenset(["/b"]), frozenset())))
+    assert msgspec.json.decode(zlib.decompress(file.read_bytes()))["images"] == ["/b"]
+    assert file.resolve().parent.name == "sightings"
+    assert desk in search(kept, guest)
+
+
+def test_a_sighting_that_hangs_delays_neither_the_records_nor_another_sighting(kept, tmp_path, monkeypatch):
+    async def run():
+        await kept.write_sighting(2, Sighting(5))
+        os.mkfifo(pipe := tmp_path / ".guests/sighting.1")
+        hanging = asyncio.create_task(kept.sighting(1))
+        try:
+            await asyncio.sleep(0)
+            async with asyncio.timeout(10):
+                assert (await kept.get(UUID), await kept.sighting(2)) == (None, Sighting(5))
+                assert await hanging == Sighting()
+        finally:
+            os.close(os.open(pipe, os.O_WRONLY))
+
+    monkeypatch.setattr(store, "SIGHTING_S", 0.5)
+    asyncio.run(run())
