@@ -177,7 +177,7 @@ def reboot(stage: Stage) -> None:
     wait_for("the reboot", lambda: stage.rig.resets(old) > before, 300)
     stage.rig.wait_booted(old)
     stage.recover()
-    assert "was shut down" not in stage.rig.run(old, "corral guest list --json")
+    assert "was shut down" not in stage.rig.attempt(old, "corral guest list --json").output
     assert "the guest web is back" in stage.rig.run(old, f"corral node resume {old} 2>&1", 300)
     assert stage.rig.run(old, "virsh domstate --reason web").strip() == "running (migrated)"
 

@@ -16,7 +16,17 @@ from corral.cli.operations import run_operation
 from corral.cli.options import Rate, Size, Time, yes_option
 from corral.cli.output import confirm_unless, json_option, print_json, print_table, tell
 from corral.cli.target import acts_on_own_node, acts_through_member_here, asks_member
-from corral.guests import EVACUATION_S, ISOLATION_S, NO_SERVICE, PRIORITY_MAX, WATCHDOG, GuestStatus, MoveOrder
+from corral.guests import (
+    EVACUATION_S,
+    ISOLATION_S,
+    NO_SERVICE,
+    PRIORITY_MAX,
+    WATCHDOG,
+    GuestStatus,
+    MoveOrder,
+    Unprotected,
+)
+from corral.monitor.guestlist import guest_list
 from corral.monitor.guests import guests_in
 from corral.monitor.snapshot import Snapshot, snapshot_at
 lazy from corral.config.schema import is_host
@@ -27,7 +37,6 @@ lazy from corral.real.watchdog import open_watchdog
 
 GROUP_MAX: Final = 64
 NO_RECORD: Final = "not protected"
-UNLISTED: Final = "does not report the guests that are not protected; `virsh list --all` shows them there"
 
 name_argument = click.argument("name")
 timeout_option = click.option(
@@ -57,37 +66,40 @@ def _remark(guest: GuestStatus, snapshot: Snapshot) -> str:
     return "; ".join(filter(None, remarks))
 
 
+def _row(guest: GuestStatus | Unprotected, snapshot: Snapshot) -> tuple[object, ...]:
+    host, memory = (
+        snapshot.name_of(guest.node) if guest.node else "",
+        f"{guest.memory >> 20} MiB" if guest.memory else "",
+    )
+    if isinstance(guest, Unprotected):
+        return guest.name, guest.state, host, memory, "", "; ".join(filter(None, (NO_RECORD, guest.why)))
+    return guest.name, guest.state, host, memory, guest.priority if guest.memory else "", _remark(guest, snapshot)
+
+
 @guest.command("list")
 @json_option
 @asks_member
 def list_guests(socket: str, as_json: bool) -> None:
     """Show the protected guests with their hosts, and why one does not run. It also names each guest that has a disk on
-    a datastore and is not protected."""
+    a datastore and is not protected.
+
+    Exit status 1 if the list may be incomplete, or if the state of a guest is not known."""
     snapshot = asyncio.run(snapshot_at(socket))
-    seen = guests_in(snapshot)
+    seen, listed = guests_in(snapshot), guest_list(snapshot)
     if not seen.hosts:
         tell(NO_SERVICE)
     if as_json:
         hosts = [status.host for status in seen.hosts.values()]
-        others = {"unprotected": seen.unprotected, "unlisted": seen.unlisted}
-        print_json({"guests": seen.guests, "hosts": hosts, "silent": seen.silent, **others})
-        return
-    rows: list[tuple[object, ...]] = [
-        (
-            each.name, each.state, snapshot.name_of(each.node) if each.node else "", f"{each.memory >> 20} MiB",
-            each.priority, _remark(each, snapshot),
-        )
-        for each in seen.guests
-    ]  # fmt: skip
-    for each in seen.unprotected:
-        memory, remark = f"{each.memory >> 20} MiB" * bool(each.memory), "; ".join(filter(None, (NO_RECORD, each.why)))
-        rows.append((each.name, each.state, snapshot.name_of(each.node), memory, "", remark))
-    print_table("", ("guest", "state", "host", "memory", "priority", "remark"), rows)
-    tell(*(f"{snapshot.name_of(node)}: its service corral-guests does not report" for node in seen.silent))
-    tell(*(f"{snapshot.name_of(node)} {UNLISTED}" for node in seen.unlisted))
-    for node, status in seen.hosts.items():
-        if status.host.problem and not status.host.is_away:
-            tell(f"{snapshot.name_of(node)} takes no guests: {status.host.problem}")
+        print_json({**listed.document(), "hosts": hosts, "silent": seen.silent, "unlisted": seen.unlisted})
+    else:
+        rows = [_row(each, snapshot) for group in (listed.guests, listed.unprotected) for each, _ in group]
+        print_table("", ("guest", "state", "host", "memory", "priority", "remark"), rows)
+        for node, status in seen.hosts.items():
+            if status.host.problem and not status.host.is_away:
+                tell(f"{snapshot.name_of(node)} takes no guests: {status.host.problem}")
+    if listed.not_known:
+        tell(*listed.not_known)
+        raise SystemExit(1)
 
 
 @guest.command()

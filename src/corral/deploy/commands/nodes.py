@@ -46,7 +46,8 @@ from corral.deploy.waiting import (
     wait_until,
     why_inactive,
 )
-from corral.ipc.answers import MEMBERSHIP, MembershipState
+from corral.guests import UNPROTECTED
+from corral.ipc.answers import MEMBERSHIP, SET_STATUS, MembershipState
 from corral.monitor.guests import guests_in
 from corral.monitor.snapshot import Snapshot
 
@@ -342,6 +343,9 @@ class Nodes:
             is_member = host.is_running()  # systemd may have started it again.
         if host is not None and is_member and not force:
             _refuse_users(host, label)
+        snapshot = self._snapshot()
+        for warning in sparing.before_retirement(snapshot, node, label):
+            self._tell(warning)
         self._change(lambda now: nodelist.leaving(now, node), f"prepare the removal of node {label}")
         self._tell(f"node {label} has no vote any more; `corral node resume {node}` would undo that")
         if host is not None and is_member:
@@ -351,6 +355,8 @@ class Nodes:
             self._tell(f"node {label}: stop corrald")
             host.stop()
         wait_until(leaves, self._tell, self._seconds)
+        if UNPROTECTED.format(node) in snapshot.permanent:
+            answer_to(SET_STATUS, self._socket, name=UNPROTECTED.format(node), data=None, valid=None)
         return host
 
     def _start_again(self, config: ClusterConfig, node: NodeId) -> None:

@@ -5,8 +5,10 @@ Each function raises ClusterError with the next step. Some return warnings for t
 
 from corral.base.errors import ClusterError
 from corral.base.ids import NodeId
+from corral.base.text import quoted
 from corral.base.words import count
 from corral.guests import ACTIVE, LOST_LUN, doubt_about
+from corral.monitor.guestlist import last_unprotected
 from corral.monitor.guests import guests_in, named, unreported_in, without_service
 from corral.monitor.snapshot import Snapshot
 from corral.monitor.status import mounts_in
@@ -80,6 +82,24 @@ def before_giving_up(snapshot: Snapshot, name: str, *, is_configured: bool) -> N
             f"the cluster still has the datastore {name}. If it works, drain it without --lost. If its LUN is lost, "
             f"first run `corral datastore remove {name} --force` ({LOST_LUN})"
         )
+
+
+def before_retirement(snapshot: Snapshot, node: NodeId, label: str) -> list[str]:
+    """Returns warnings about the guests that a node leaves behind when it is removed."""
+    unprotected, warnings = last_unprotected(snapshot, node), []
+    if unprotected.states:
+        more = f" and {unprotected.omitted} more" if unprotected.omitted else ""
+        warnings.append(
+            f"warning: only the libvirt of node {label} has the definitions of these unprotected guests: "
+            f"{', '.join(map(quoted, unprotected.states))}{more}. Their disks stay on the datastores; define them on "
+            "another host (docs/operate/replace-node.md)"
+        )
+    if confined := [each.name for each in guests_in(snapshot).guests if each.hosts == (node,)]:
+        warnings.append(
+            f"warning: {named(confined)} may run only on node {label}; name other hosts with "
+            "`corral guest protect --hosts`"
+        )
+    return warnings
 
 
 def before_standby(snapshot: Snapshot, node: NodeId, label: str) -> None:
