@@ -12,13 +12,18 @@ from enum import Enum, auto
 from functools import lru_cache
 from typing import Final, NamedTuple
 from xml.etree.ElementTree import Element, ParseError, fromstring
+from xml.parsers import expat
 
 from corral import ClusterError
 
 TPM_STATE: Final = "/var/lib/libvirt/swtpm"
 NVRAM: Final = "/var/lib/libvirt/qemu/nvram/{}_VARS.fd"
 REMEMBERED: Final = 5000  # So many texts of XML need no second parse. The checks go through all guests, up to 4,000.
-DEPTH_MAX: Final = 12
+SIZE_MAX: Final = 4 << 20  # An XML text has at most this number of characters. That of a snapshot has two domains.
+PARTS_MAX: Final = 100_000  # This limits its elements and attributes together.
+NESTING_MAX: Final = 300  # libvirt reads no XML that is deeper than 256, and accepts 200 backing files.
+NAME_MAX: Final = 256  # This limits the name of each element, attribute and namespace.
+DEPTH_MAX: Final = 12  # No element that libvirt interprets is deeper, apart from backing files.
 INERT: Final = ("title", "description", "metadata")
 MEDIA: Final = ("cdrom", "floppy")
 CHARACTER_DEVICES: Final = ("serial", "parallel", "console", "channel")
@@ -115,10 +120,43 @@ class Node(NamedTuple):
         yield from ((f"{self.path}@{name}", value) for name, value in element.attrib.items())
 
 
+@lru_cache(REMEMBERED)
+def _check_limits(xml: str) -> None:
+    """Raises ValueError or ExpatError. This pass builds no tree and expands no namespace, so its memory stays small."""
+    depth = parts = 0
+
+    def enter(tag: str, attributes: dict[str, str]) -> None:
+        nonlocal depth, parts
+        depth, parts = depth + 1, parts + 1 + len(attributes)
+        if depth > NESTING_MAX:
+            raise ValueError(f"its elements are nested more than {NESTING_MAX} deep")
+        if parts > PARTS_MAX:
+            raise ValueError(f"it has more than {PARTS_MAX:,} elements and attributes")
+        namespaces = (value for name, value in attributes.items() if name.startswith("xmlns"))
+        if max(map(len, (tag, *attributes, *namespaces))) > NAME_MAX:
+            raise ValueError(f"a name in it has more than {NAME_MAX} characters")
+
+    def leave(_tag: str) -> None:
+        nonlocal depth
+        depth -= 1
+
+    def refuse_type(*_: object) -> None:
+        raise ValueError("it has a DOCTYPE, whose entities could have any size")
+
+    if len(xml) > SIZE_MAX:
+        raise ValueError(f"it has more than {SIZE_MAX:,} characters")
+    parser = expat.ParserCreate()
+    parser.StartElementHandler, parser.EndElementHandler, parser.StartDoctypeDeclHandler = enter, leave, refuse_type
+    parser.Parse(xml, True)
+
+
 def root_of(xml: str) -> Element:
+    """Parses XML of libvirt or of a point, and raises ClusterError if it is invalid or exceeds a limit. No other
+    function for guests and snapshots parses XML."""
     try:
+        _check_limits(xml)
         return fromstring(xml)
-    except ParseError as error:
+    except (ParseError, expat.ExpatError, ValueError) as error:
         raise ClusterError(f"the XML of the guest cannot be read: {error}") from None
 
 
@@ -131,12 +169,15 @@ def attribute(element: Element, path: str, name: str) -> str:
 def walk(root: Element) -> Iterator[Node]:
     """Yields each element of a <domain> that libvirt interprets, in the order of the text. It yields one that is deeper
     than DEPTH_MAX without its children."""
-    waiting = [Node(root, "", root)]
-    while waiting:
-        yield (node := waiting.pop())
+
+    def below(node: Node) -> Iterator[Node]:
+        yield node
         if node.path.count("/") <= DEPTH_MAX:
-            children = (each for each in reversed(node.element) if node.path or each.tag not in INERT)
-            waiting += (Node(each, f"{node.path}/{each.tag}".lstrip("/"), node.element) for each in children)
+            for each in node.element:
+                if node.path or each.tag not in INERT:
+                    yield from below(Node(each, f"{node.path}/{each.tag}".lstrip("/"), node.element))
+
+    return below(Node(root, "", root))
 
 
 @lru_cache(REMEMBERED)

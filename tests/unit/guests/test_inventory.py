@@ -2,7 +2,9 @@
 
 import asyncio
 import os
+import re
 import socket
+from pathlib import Path
 from xml.etree.ElementTree import tostring
 
 import pytest
@@ -61,7 +63,41 @@ def test_a_path_in_an_element_of_a_later_libvirt_is_found():
     devices = "<future><part where='/a'>/b</part></future><console type='pty' tty='/dev/pts/1'/>"
     xml = xml_with(devices, "<cmdline>/init</cmdline>").replace("<os>", "<metadata><a>/c</a></metadata><os>")
     assert listed(xml) == {("UNKNOWN", "PATH", "/a"), ("UNKNOWN", "PATH", "/b")}
-    assert listed(xml_with("<a>" * 5000 + "</a>" * 5000)) == set()
+
+
+@pytest.mark.parametrize(
+    ("xml", "words"),
+    [
+        (xml_with(" " * inventory.SIZE_MAX), "characters"),
+        (xml_with("<a>" * 70_000 + "</a>" * 70_000), "nested"),
+        (xml_with("<a b='' c='' d=''/>" * 25_000), "elements and attributes"),
+        (xml_with(f"<{'t' * 257}/>"), "a name"),
+        (xml_with(f"<a {'t' * 257}=''/>"), "a name"),
+        (xml_with(f"<a xmlns:n='{'t' * 257}' n:b=''/>"), "a name"),
+        ("<!DOCTYPE domain [<!ENTITY a 'b'>]>" + xml_with("&a;"), "DOCTYPE"),
+        (xml_with("\udc80"), "surrogates"),
+        (xml_with("<n:a/>"), "unbound prefix"),
+        ("", "no element"),
+    ],
+    ids=range(10),
+)
+def test_xml_beyond_a_limit_is_refused(xml, words):
+    with pytest.raises(ClusterError, match=words):
+        inventory.root_of(xml)
+
+
+def test_the_deepest_xml_that_libvirt_reads_can_be_walked_and_written():
+    xml = xml_with("<a>" * 255 + "<![CDATA[<!DOCTYPE html>]]>" + "</a>" * 255)
+    assert (listed(xml), tostring(editing.renamed(xml, str), "unicode").count("<a>")) == (set(), 255)
+
+
+def test_only_the_inventory_parses_xml():
+    sources = (
+        each for name in ("guests", "snapshots") for each in Path(hook.__file__).parents[1].glob(f"{name}/**/*.py")
+    )
+    assert [each.name for each in sources if re.search("fromstring|expat|minidom", each.read_text())] == [
+        "inventory.py"
+    ]
 
 
 def test_a_new_identity_leaves_no_file_or_port_that_only_one_guest_can_have():

@@ -14,7 +14,6 @@ from contextlib import suppress
 from functools import cache
 from pathlib import Path, PurePath
 from typing import Final, final
-from xml.etree.ElementTree import fromstring
 
 from corral import ClusterError
 from corral.guests import hook
@@ -163,7 +162,7 @@ class GuestFiles:
 
     def _require_same_chains(self, known: Definition, sources: Mapping[str, Source]) -> None:
         """Raises ClusterError if a <backingStore> overrides the header of an image, because corral follows headers."""
-        for layer in fromstring(known.xml).iterfind("devices//source[@file]/..[backingStore]"):
+        for layer in inventory.root_of(known.xml).iterfind("devices//source[@file]/..[backingStore]"):
             found = (*layer.iterfind("source"), *layer.iterfind("backingStore/source[@file]"))
             image, *below = (self.item_path(each.attrib["file"]) for each in found)
             if image in sources and sources[image].backing != "".join(below):

@@ -2,13 +2,14 @@
 
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple, final
-from xml.etree.ElementTree import Element, fromstring, tostring
+from xml.etree.ElementTree import Element, tostring
 
 from corral import ClusterError
 from corral.guests.adapters.hypervisor import Hypervisor
 from corral.guests.pure.records import MovedFile
 from corral.snapshots import definition as definitions
 from corral.snapshots.definition import Definition
+from corral.snapshots.inventory import root_of
 
 MOVES_FILTER: Final = 11_002_000  # From this version on, libvirt moves the filter copy-on-read at a pivot.
 
@@ -22,7 +23,7 @@ class Progress(NamedTuple):
 
 
 def _driver(xml: str, disk: str) -> Element:
-    return next(fromstring(xml).iterfind(f"devices/disk/target[@dev='{disk}']/../driver"), Element("driver"))
+    return next(root_of(xml).iterfind(f"devices/disk/target[@dev='{disk}']/../driver"), Element("driver"))
 
 
 def copies_on_read(xml: str, disk: str) -> bool:
@@ -65,7 +66,7 @@ class Mirrors:
                 raise ClusterError(f"its disk {file.disk} still runs with copy_on_read; stop the guest for the move")
             driver = tostring(_driver(live, file.disk), "unicode")  # It has the format and the size of the cache.
             source = Element("source", file=file.new_name)
-            source.extend(fromstring(live).findall(f"devices/disk/target[@dev='{file.disk}']/../source/seclabel"))
+            source.extend(root_of(live).findall(f"devices/disk/target[@dev='{file.disk}']/../source/seclabel"))
             target = f"<disk type='file'>{driver}{tostring(source, 'unicode')}</disk>"
             domain.blockCopy(file.disk, target, {libvirt.VIR_DOMAIN_BLOCK_COPY_BANDWIDTH: bandwidth}, flags)
 
