@@ -12,7 +12,7 @@ from xml.etree.ElementTree import Element, tostring
 import msgspec
 
 from corral import ClusterError
-from corral.snapshots.inventory import REMEMBERED, Kind, Reference, Role, attribute, references, root_of
+from corral.snapshots.inventory import NVRAM_LABEL, REMEMBERED, Kind, Reference, Role, attribute, references, root_of
 
 PACKED_MAX: Final = 512 << 10  # The snapshots of a guest must leave room in its record.
 UNPACKED_MAX: Final = 256 << 20
@@ -35,13 +35,15 @@ class Obstacle(StrEnum):
     NO_FILE = "its disk {} has the type {}, and is not a file on a datastore"
     DEVICE = "it has a passed-through device of its host (<{}>)"
     TRANSIENT_TPM = "its TPM lacks persistent_state='yes', so libvirt could delete the state of that TPM"
+    # The guest restarts on its home. Version 0.5.0 overlooks such a file, and reads this text as UNSHARED.
+    LOCAL_FILE = "its {} is not on a datastore: {}; only its own host can restart it"
     UNSHARED = "its {} is not on a datastore: {}"
     UNREADABLE = "its {} cannot be read: {}: {}"
     OTHER = "{}"  # Another version has written this text.
 
 
 # These only tie a guest to the host that has its definition. All others are doubts about its data.
-TIES: Final = (Obstacle.NO_FILE, Obstacle.DEVICE, Obstacle.TRANSIENT_TPM, Obstacle.UNSHARED)
+TIES: Final = (Obstacle.NO_FILE, Obstacle.DEVICE, Obstacle.TRANSIENT_TPM, Obstacle.UNSHARED, Obstacle.LOCAL_FILE)
 
 
 @lru_cache(REMEMBERED)
@@ -50,8 +52,13 @@ def _kind_of(text: str) -> Obstacle:
 
 
 def gravest(obstacles: Iterable[str]) -> str:
-    """Returns the first doubt, or else the first tie, or "". A record has one obstacle, and a tie may be accepted."""
-    return min(filter(None, obstacles), key=lambda each: _kind_of(each) in TIES, default="")
+    """Returns the first of the obstacles that forbid most, or "". A record has only one. A tie may be accepted, and
+    LOCAL_FILE allows a restart on the home."""
+
+    def mildness(text: str) -> tuple[bool, bool]:
+        return _kind_of(text) in TIES, _kind_of(text) is Obstacle.LOCAL_FILE
+
+    return min(filter(None, obstacles), key=mildness, default="")
 
 
 class Definition(msgspec.Struct, frozen=True):
@@ -163,7 +170,7 @@ def _block_jobs(root: Element) -> Iterator[str]:
 
 
 def ties(xml: str) -> list[Reference]:
-    """Returns the passed-through devices of a guest, and the disks that it writes and that are no files."""
+    """Returns the passed-through devices of a guest, and each disk or NVRAM that it writes and that is no file."""
     return [each for each in references(xml) if each.role is Role.TIE]
 
 
@@ -175,11 +182,17 @@ def other_disks(definition: Definition) -> dict[str, str]:
 @lru_cache(REMEMBERED)
 def first_tie(xml: str) -> str:
     """Returns an obstacle if the XML alone shows that only one host can run the guest, and otherwise ""."""
-    for tie in ties(xml):
-        is_device = tie.kind is Kind.DEVICE
-        return Obstacle.DEVICE.format(tie.value) if is_device else Obstacle.NO_FILE.format(tie.target, tie.format)
     tpms = root_of(xml).iterfind("devices/tpm/backend[@type='emulator']") if "<tpm" in xml else ()
-    return Obstacle.TRANSIENT_TPM.value * any(each.get("persistent_state") != "yes" for each in tpms)
+    transient = (Obstacle.TRANSIENT_TPM.value for each in tpms if each.get("persistent_state") != "yes")
+    return gravest((*map(_obstacle_of, ties(xml)), *transient))
+
+
+def _obstacle_of(tie: Reference) -> str:
+    if tie.kind is Kind.DEVICE:
+        return Obstacle.DEVICE.format(tie.value)
+    if tie.label == NVRAM_LABEL:
+        return Obstacle.LOCAL_FILE.format(tie.label, tie.value)
+    return Obstacle.NO_FILE.format(tie.target, tie.format)
 
 
 def obstacle_beside(xml: str, jobs: Mapping[str, str]) -> str:

@@ -149,16 +149,28 @@ def for_trial(xml: str) -> str:
 
 def renamed(xml: str, new_path: Callable[[str], str]) -> Element:
     """Returns the XML of a guest, a snapshot or a checkpoint with other paths for its images and boot files. The result
-    names its NVRAM, because libvirt would derive that path from the name of the guest."""
+    names the file of its UEFI variables, because libvirt would derive that path from the name of the guest."""
     root = root_of(xml)
-    if nvram := inventory.default_nvram(root):
-        SubElement(root.findall("os")[0], "nvram").text = nvram
+    if default := inventory.default_variables(root):
+        name_variables((inventory.variable_stores(root) or [SubElement(root.findall("os")[0], "nvram")])[0], default)
     return rename(root, new_path)
+
+
+def name_variables(store: Element, path: str) -> None:
+    """Lets an <nvram> or a <varstore> name this file, and nothing else."""
+    store.attrib.pop("type", None)
+    store[:] = []
+    if store.tag == "varstore":
+        store.set("path", path)
+    else:
+        store.text = path
 
 
 def rename(root: Element, new_path: Callable[[str], str]) -> Element:
     for source in root.iterfind(".//source[@file]"):
         source.set("file", new_path(source.attrib["file"]))
+    for store in root.iterfind(".//os/varstore[@path]"):
+        store.set("path", new_path(store.attrib["path"]))
     for element in root.iterfind(".//os/*"):
         if (text := (element.text or "").strip()).startswith("/"):
             element.text = new_path(text)

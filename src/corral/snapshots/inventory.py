@@ -2,7 +2,7 @@
 
 One walk visits each element. A rule for that element names the references that corral understands. Any other absolute
 path counts too, with the role UNKNOWN, so an element of a later libvirt is not overlooked. The headers of the images
-name further files, which `guests/adapters/images.py` adds.
+name further files, which `chains.layers` finds.
 """
 
 import re
@@ -18,6 +18,9 @@ from corral import ClusterError
 
 TPM_STATE: Final = "/var/lib/libvirt/swtpm"
 NVRAM: Final = "/var/lib/libvirt/qemu/nvram/{}_VARS.fd"
+VARSTORE: Final = "/var/lib/libvirt/qemu/varstore/{}.json"
+NVRAM_LABEL: Final = "NVRAM"
+VARSTORE_LABEL: Final = "UEFI variable store"
 REMEMBERED: Final = 5000  # So many texts of XML need no second parse. The checks go through all guests, up to 4,000.
 SIZE_MAX: Final = 4 << 20  # An XML text has at most this number of characters. That of a snapshot has two domains.
 PARTS_MAX: Final = 100_000  # This limits its elements and attributes together.
@@ -63,11 +66,11 @@ class Kind(Enum):
     """The thing that the value of a reference names."""
 
     DISK = auto()  # These five are the files of a guest.
-    BOOT = auto()
-    NVRAM = auto()
+    BOOT = auto()  # This is a kernel, an initrd, or a firmware that the guest can write.
+    NVRAM = auto()  # This has the UEFI variables, also as a <varstore>.
     TPM = auto()
     DIRECTORY = auto()
-    STORAGE = auto()  # This is a disk that is no file. Its `format` has the type of the disk, such as block.
+    STORAGE = auto()  # This is a disk or an NVRAM that is no file. Its `format` has its type, such as block.
     DEVICE = auto()
     FIRMWARE = auto()
     PATH = auto()
@@ -211,10 +214,44 @@ def values_of(xml: str, kind: Kind) -> set[str]:
     return {each.value for each in references(xml) if each.kind is kind}
 
 
-def default_nvram(root: Element) -> str:
-    """Returns the path of the NVRAM if libvirt chooses that only at a start, and otherwise ""."""
-    is_chosen = attribute(root, "os", "firmware") == "efi" and root.find("os/nvram") is None
-    return NVRAM.format(root.findtext("name")) * (is_chosen and attribute(root, "os/loader", "stateless") != "yes")
+@lru_cache(REMEMBERED)
+def backing_stores(xml: str) -> dict[str, dict[str, str]]:
+    """Maps each image to the backing files that its <backingStore> elements name, and each of those to its format."""
+    return {
+        attribute(disk, "source", "file"): {
+            attribute(each, "source", "file"): attribute(each, "format", "type")
+            for each in disk.iterfind(".//backingStore/source[@file]/..")
+            if each not in disk.iterfind("mirror//backingStore")
+        }
+        for disk in (root_of(xml).iterfind("devices/disk[backingStore]") if "<backingStore" in xml else ())
+    }
+
+
+def variable_stores(root: Element) -> list[Element]:
+    """Returns the elements that can name the UEFI variables. libvirt accepts only one, and knows <varstore> from
+    version 12.1 on."""
+    return [*root.iterfind("os/nvram"), *root.iterfind("os/varstore")]
+
+
+def path_of_variables(store: Element) -> str:
+    """Returns the file that an <nvram> or a <varstore> names, or ""."""
+    return store.get("path", "") if store.tag == "varstore" else _text_or_source(store)
+
+
+def is_writable(loader: Element) -> bool:
+    """Returns whether a guest can write the firmware of a <loader>, and so keeps its UEFI variables there."""
+    return loader.get("type") == "pflash" and loader.get("readonly") != "yes"
+
+
+def default_variables(root: Element) -> str:
+    """Returns the path of the UEFI variables if libvirt chooses that only at a start, and otherwise ""."""
+    name = root.findtext("name")
+    for store in variable_stores(root):
+        is_named = path_of_variables(store) or store.get("type", "file") != "file"
+        return "" if is_named else (VARSTORE if store.tag == "varstore" else NVRAM).format(name)
+    loaders = root.iterfind("os/loader")
+    has_none = any(it.get("stateless") == "yes" or it.get("type") == "rom" or is_writable(it) for it in loaders)
+    return NVRAM.format(name) if attribute(root, "os", "firmware") == "efi" and not has_none else ""
 
 
 def _paths(node: Node) -> Iterator[Reference]:
@@ -271,8 +308,29 @@ def _disk(disk: Element) -> Iterator[Reference]:
         yield Reference(role, Kind.DISK, label, source.get("file", ""), attribute(disk, "driver", "type"), target)
         yield Reference(role, Kind.DISK, f"data file of {target}", attribute(source, "dataStore/source", "file"))
     else:
-        name = "/".join(filter(None, map(source.get, ("dev", "dir", "pool", "volume", "protocol", "name"))))
-        yield Reference(role, Kind.STORAGE, label, name or target, disk.get("type", ""), target)
+        yield Reference(role, Kind.STORAGE, label, _storage_name(source) or target, disk.get("type", ""), target)
+
+
+def _storage_name(source: Element) -> str:
+    return "/".join(filter(None, map(source.get, ("dev", "dir", "pool", "volume", "protocol", "name"))))
+
+
+def _variables(root: Element) -> Iterator[Reference]:
+    for store in variable_stores(root) or [Element("nvram")]:
+        label = VARSTORE_LABEL if store.tag == "varstore" else NVRAM_LABEL
+        if (kind := store.get("type", "file")) == "file":
+            path = path_of_variables(store) or default_variables(root)
+            yield Reference(Role.OWN, Kind.NVRAM, label, path, store.get("format", ""))
+        else:
+            name = "".join(map(_storage_name, store.iterfind("source")))
+            yield Reference(Role.TIE, Kind.STORAGE, label, name or kind, kind)
+
+
+def _firmware(loader: Element) -> Iterator[Reference]:
+    if is_writable(loader):
+        yield Reference(Role.OWN, Kind.BOOT, "writable firmware", _text_or_source(loader), loader.get("format", ""))
+    else:
+        yield _need(Kind.FIRMWARE, _text_or_source(loader))
 
 
 def _text_or_source(element: Element) -> str:
@@ -337,9 +395,8 @@ def _security(label: Element) -> Iterator[Reference]:
 
 # Each rule has the path of its element, or */TAG for any depth. A reference with an empty value is dropped.
 RULES: Final[dict[str, Callable[[Element], Iterator[Reference] | list[Reference]]]] = {
-    "": lambda root: [Reference(Role.OWN, Kind.NVRAM, "NVRAM", default_nvram(root))],
-    "os/nvram": lambda nvram: [Reference(Role.OWN, Kind.NVRAM, "NVRAM", _text_or_source(nvram))],
-    "os/loader": lambda loader: [_need(Kind.FIRMWARE, _text_or_source(loader))],
+    "": _variables,
+    "os/loader": _firmware,
     "os/kernel": _boot_file,
     "os/initrd": _boot_file,
     "seclabel": _security,

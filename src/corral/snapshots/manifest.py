@@ -13,7 +13,7 @@ import msgspec
 
 from corral import ClusterError
 from corral.snapshots.definition import Definition
-from corral.snapshots.inventory import Kind, Role, references
+from corral.snapshots.inventory import VARSTORE_LABEL, Kind, Role, references
 
 NAME_MAX: Final = 64
 BEFORE_RESTORE: Final = "before-restore-"
@@ -109,6 +109,8 @@ class Manifest(msgspec.Struct, frozen=True):
             elif each.kind in (Kind.NVRAM, Kind.TPM):  # On a datastore, libvirt may not have made these yet.
                 if is_local(each.value) and not any(name.startswith(f"{each.value}/") for name in names):
                     yield phrase, True
+                elif each.label == VARSTORE_LABEL and each.value not in known.on_datastores:  # 0.5.0 leaves it out.
+                    yield phrase, False
             elif each.kind is Kind.DEVICE:
                 yield f"device {each.label}", False
             elif each.kind in (Kind.DISK, Kind.STORAGE, Kind.BOOT):

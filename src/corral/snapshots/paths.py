@@ -31,6 +31,16 @@ def exists(path: AnyPath) -> bool:
     return bool(_mode(path))
 
 
+def is_missing(path: AnyPath) -> bool:
+    """Returns whether the lookup of a file ends with ENOENT. Unlike `exists`, it raises each other error, also that of
+    a link or of a directory on the way. The files of a guest need this, because such a file may return."""
+    try:
+        os.stat(path)
+    except FileNotFoundError:
+        return True
+    return False
+
+
 def lexists(path: AnyPath) -> bool:
     return bool(_mode(path, follows_links=False))
 

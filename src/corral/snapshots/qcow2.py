@@ -106,10 +106,13 @@ def backing_format(path: str) -> str:
     return _text(content) * (kind == BACKING_FORMAT and header.count(BACKING_FORMAT.to_bytes(4, "big")) == 1)
 
 
-def has_raw_backing(path: str) -> bool:
-    """Returns whether the header of a qcow2 image declares its backing file as raw. The caller must not parse such a
-    file as qcow2, because a guest may have written a false header into it."""
-    return _extension(_header(path), BACKING_FORMAT) == "raw"
+def declared_format(path: str) -> str:
+    """Returns the format of the backing file as QEMU reads it from the header of a qcow2 image, or ""."""
+    return _extension(_header(path), BACKING_FORMAT)
+
+
+def data_file_name(path: str) -> str:
+    return _extension(_header(path), DATA_FILE_NAME)
 
 
 def named_files(path: str) -> Iterator[str]:
@@ -117,7 +120,7 @@ def named_files(path: str) -> Iterator[str]:
     if name := backing_name(path):
         yield name
     if has_data_file(path):
-        yield _extension(_header(path), DATA_FILE_NAME) or "its data file"
+        yield data_file_name(path) or "its data file"
 
 
 def has_data_file(path: str) -> bool:
@@ -175,9 +178,9 @@ def drop_bitmaps(path: str) -> None:
         os.fsync(image.fileno())
 
 
-def facts(path: str) -> dict[str, Any]:
-    """Returns the output of `qemu-img info`, also for an image that is in use."""
-    return dict(json.loads(_qemu_img("info", "--force-share", "--output=json", path)))
+def facts(path: str, kind: str = "qcow2", seconds: float | None = None) -> dict[str, Any]:
+    """Returns the output of `qemu-img info` for an image of the format `kind`, also for one that is in use."""
+    return dict(json.loads(_qemu_img("info", "--force-share", "--output=json", path, kind=kind, seconds=seconds)))
 
 
 def mapped_bytes(path: str, *, with_zeros: bool, check: Callable[[], None]) -> int:
@@ -222,8 +225,8 @@ def create_overlay(overlay: str, image: str, kind: str, size: int) -> None:
         raise ClusterError(f"the overlay cannot be created: {error}") from None
 
 
-def _qemu_img(command: str, *arguments: str, seconds: float | None = None) -> str:
-    words = "qemu-img", command, "-f", "qcow2", *arguments
+def _qemu_img(command: str, *arguments: str, kind: str = "qcow2", seconds: float | None = None) -> str:
+    words = "qemu-img", command, "-f", kind, *arguments
     done = subprocess.run(words, capture_output=True, text=True, errors="replace", timeout=seconds, check=False)
     if done.returncode:
         raise ClusterError(done.stderr.strip())

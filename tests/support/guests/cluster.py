@@ -14,7 +14,7 @@ from corral.guests.adapters.diskcopies import POSSIBLE_COPY
 from corral.guests.adapters.images import last_in_use
 from corral.guests.adapters.ledger import Promise
 from corral.guests.pure import rules
-from corral.guests.pure.records import Records, Sighting
+from corral.guests.pure.records import NAME, Records, Sighting
 from corral.snapshots import inventory
 from corral.snapshots.definition import Obstacle, first_tie, gravest
 from corral.snapshots.inventory import Role
@@ -136,8 +136,10 @@ class Cluster:
         self._world.permanent[name] = data
 
     async def statuses(self, name):
-        """Returns only permanent statuses."""
         await self._answer()
+        if name == NAME:
+            reached = self._world.quorum if self._host.node in self._world.quorum else {self._host.node}
+            return {node: it.status for node, it in self._world.hosts.items() if it.status and node in reached}
         data = self._world.permanent.get(name)
         return {self._host.node: corral.ProgramStatus(data, is_fresh=True)} if data else {}
 

@@ -72,6 +72,23 @@ async def a_tied_guest_restarts_only_when_it_is_pinned_to_its_host(world):
     assert [(nodes_of(world, name), it.risk) for name, it in world.shown().items()] == [([1], "")] * 2
 
 
+async def a_guest_with_local_variables_restarts_only_on_its_host(world):
+    """Version 0.5.0 has overlooked that tie."""
+    host, nvram = world.hosts[1], "</devices><os><nvram type='block'><source dev='/dev/vars'/></nvram></os><devices>"
+    await world.add_guest("g", 1, devices=nvram)
+    world.records["g"] = replace(record := world.records["g"], definition=replace(record.definition, obstacle=""))
+    await asyncio.sleep(40)
+    assert ("/dev/vars" in world.shown()["g"].risk, len(world.starts)) == (True, 1)
+    for _ in range(2):
+        host.libvirt.crash(host.libvirt.domains["g"])
+        await runs_within(world, "g", 30)
+    with faults.power_lost(world, host):
+        await asyncio.sleep(120)
+        assert "only its own host" in world.shown()["g"].why
+    await runs_within(world, "g", 60)
+    assert {node for *_, node in world.starts} == {1}, "GUEST-4"
+
+
 async def a_tie_hides_no_doubt(world):
     host = world.hosts[1]
     await world.add_guest("g", 1, devices=USB, hosts=(1,))
@@ -228,6 +245,7 @@ STORIES = (
     a_disk_that_was_plugged_just_before_a_crash_returns,
     a_local_cd_and_a_device_of_one_run_are_no_ties,
     a_tied_guest_restarts_only_when_it_is_pinned_to_its_host,
+    a_guest_with_local_variables_restarts_only_on_its_host,
     a_tie_hides_no_doubt,
     a_pinned_guest_does_not_return_to_its_former_block_device,
     a_hot_plugged_block_device_returns_until_a_stop_on_purpose,

@@ -192,7 +192,7 @@ class Host:
         hypervisor = Hypervisor(self, lambda *event: process.loop.call_later(0.004, service.guest_changed, *event))
         connection = cluster.Cluster(self, process)
         service = self.service = Service(connection, hypervisor, cluster.Store(self), cluster.Ledger(self), machine)
-        self.requests, self.admission = Requests(service), Admission(service)
+        self.requests, self.admission = Requests(service), Admission(service, connection)
         process.spawn(service.run(self.requests.answer))
         self.world.equip(self)
         if self.stops is not None:

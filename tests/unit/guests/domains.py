@@ -12,6 +12,8 @@ def xml_with(devices="", os_part="", name="web"):
 
 
 def qcow2(path, backing=""):
+    """The header declares its backing file as qcow2."""
     name = os.fsencode(backing)
-    path.write_bytes(struct.pack(">4sIQI", b"QFI\xfb", 3, 128 * bool(name), len(name)).ljust(128, b"\0") + name)
+    start = struct.pack(">4sIQI", b"QFI\xfb", 3, 128 if name else 0, len(name))
+    path.write_bytes(struct.pack(">100sIII16s", start, 104, 0xE2792ACA, 5, b"qcow2") + name)
     return path

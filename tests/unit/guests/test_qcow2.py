@@ -88,5 +88,5 @@ def test_an_unusual_header_is_read_as_qemu_reads_it(tmp_path, extensions, name):
     """Otherwise a snapshot could follow the header that a guest has written into a raw backing file."""
     top = str(with_header(tmp_path / "top", extensions, name))
     facts = qcow2.facts(top)
-    assert (qcow2.backing_name(top), qcow2.has_raw_backing(top)) == (facts["backing-filename"], True)
+    assert (qcow2.backing_name(top), qcow2.declared_format(top)) == (facts["backing-filename"], "raw")
     assert facts["backing-filename-format"] == "raw"

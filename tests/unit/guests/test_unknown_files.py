@@ -8,6 +8,7 @@ from pathlib import Path, PurePath
 
 import pytest
 from click.testing import CliRunner
+from msgspec.structs import replace
 
 import corral
 from corral.cli.main import main
@@ -114,6 +115,19 @@ def test_an_error_is_no_proof_that_the_images_of_a_guest_were_deleted(tmp_path, 
         images.doubt(guest.definition, ())
     fail_at(monkeypatch, tmp_path, errno.EACCES)  # Only QEMU may enter a private directory on NFS.
     assert not images.doubt(guest.definition, ())
+
+
+@pytest.mark.parametrize("number", [errno.EIO, errno.ELOOP])
+def test_an_error_takes_no_medium_and_no_backup_from_a_record(tmp_path, monkeypatch, number):
+    (medium := tmp_path / "cd").touch()
+    drive = f"<disk type='file' device='cdrom'><source file='{medium}'/><target dev='sda'/><readonly/></disk>"
+    known, places = replace(definition.parse(xml_with(drive)), backups=(str(medium),)), {str(tmp_path): "isos"}
+    fail_at(monkeypatch, medium, number)
+    found = images.examine(known, places, ())
+    assert (found.datastores, found.backups, found.obstacle) == (("isos",), known.backups, "")
+    assert os.strerror(number) in images.unshared_medium(known.xml, places)
+    with pytest.raises(OSError, match=os.strerror(number)):
+        images.doubt(replace(known, backing={str(medium): 0}), ())
 
 
 def test_a_damaged_directory_does_not_stop_the_plan_for_another_file(tree, monkeypatch):

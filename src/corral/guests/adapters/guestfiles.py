@@ -17,12 +17,11 @@ from typing import Final, final
 
 from corral import ClusterError
 from corral.guests import hook
-from corral.guests.adapters import images
+from corral.snapshots import chains, history, inventory
 from corral.snapshots import definition as definitions
-from corral.snapshots import history, inventory, qcow2
 from corral.snapshots.definition import Definition, Obstacle
 from corral.snapshots.draft import Source
-from corral.snapshots.inventory import TPM_STATE, Kind, Role
+from corral.snapshots.inventory import TPM_STATE, Kind, Reference, Role
 from corral.snapshots.paths import all_below, exists, is_file, is_symlink
 from corral.snapshots.subject import OF_CORRAL, Subject, opened
 
@@ -87,6 +86,23 @@ def _tpm_files(definition: Definition) -> Iterator[str]:
         yield from (str(it) for it in (state, *sorted(all_below(state))) if is_file(it) and it.name != ".lock")
 
 
+def _next_backing(chain: Iterator[chains.Layer], *, skips_missing: bool) -> str:
+    """Returns the backing file of the next layer, or "". Raises ClusterError if a snapshot would lack another file of
+    that layer, unless it `skips_missing`. A snapshot can redirect only the backing file of a qcow2 image."""
+    if skips_missing:
+        with suppress(ClusterError):
+            layer = next(chain)
+            return layer.backing if layer.format == "qcow2" and is_file(layer.backing) else ""
+        return ""
+    layer = next(chain)
+    if layer.parts or (layer.backing and layer.format != "qcow2"):
+        other = (*layer.parts, layer.backing)[0] or "a data file"
+        raise ClusterError(
+            f"{layer.path} keeps data in {other}, which a snapshot would lack; join them with `qemu-img convert`"
+        )
+    return layer.backing
+
+
 @final
 class GuestFiles:
     """`datastores` maps each mount point, also that of a bind mount, to its datastore. The methods raise ClusterError
@@ -114,25 +130,20 @@ class GuestFiles:
             if (kind := definitions.format_of(definition.xml, target)) not in ("raw", "qcow2", ""):
                 raise ClusterError(f"its disk {target} has the format {kind}; only raw and qcow2 can have snapshots")
         found: dict[str, Source] = {}
-        for path, is_written, is_qcow2 in self._files(definition):
-            for _ in range(images.CHAIN_MAX):
-                if not path or (skips_missing and not exists(path)):
-                    break
+        for file in self._files(definition):
+            formats = inventory.backing_stores(definition.xml).get(file.value, {})
+            chain, path, is_written = chains.layers(file.value, file.format, formats), file.value, file.is_written
+            while path and (not skips_missing or exists(path)):
                 if not (key := self.below_mount(_trusted_path(path))):
                     raise ClusterError(f"{path} is not on a datastore that is mounted here")
                 if is_written and is_of_corral(key):
                     raise ClusterError(f"{path} belongs to corral, and can be no disk of a guest")
-                if is_qcow2 and not skips_missing and qcow2.has_data_file(path):
-                    raise ClusterError(f"{path} keeps its data in another file, which a snapshot would lack")
-                below = qcow2.backing_file(path) if is_qcow2 else ""
-                below *= not skips_missing or os.path.isfile(below)
-                below = below and below * (not self._is_local(definition, below))
+                below = _next_backing(chain, skips_missing=skips_missing)
+                below = "" if below and self._is_local(definition, below) else below
                 is_written = is_written or (key in found and found[key].is_written)
                 backing = below and self.item_path(below)
                 found[key] = Source(key, key.partition("/")[0], is_written, backing, *_names_of(path))
-                path, is_written, is_qcow2 = below, False, bool(below) and not qcow2.has_raw_backing(path)
-            else:
-                raise ClusterError(f"the chain of backing files of {path} has no end")
+                path, is_written = below, False
         if not skips_missing:
             self._require_same_chains(definition, found)
         return list(found.values())
@@ -149,16 +160,16 @@ class GuestFiles:
             return False
         roles = {each.role for each in inventory.files(known.xml) if each.value == path}
         is_expected = roles == {Role.READ} or (known.obstacle and (roles or path in known.backing))
-        return bool(is_expected and (known.on_datastores or os.path.exists(path)))
+        return bool(is_expected and (known.on_datastores or exists(path)))
 
-    def _files(self, known: Definition) -> Iterator[tuple[str, bool, bool]]:
-        """Yields (path, is_written, is_qcow2) for each file of a snapshot, except the backing files."""
+    def _files(self, known: Definition) -> Iterator[Reference]:
+        """Yields each file of a snapshot, except the backing files."""
         wanted = (it for it in inventory.files(known.xml) if it.role is not Role.MEDIUM and it.kind in CLONED)
         for file in (each for each in wanted if not self._is_local(known, each.value)):
             if file.kind is Kind.TPM:
-                yield from ((path, True, False) for path in _tpm_files(known))
+                yield from (file._replace(value=path) for path in _tpm_files(known))
             elif file.must_exist or is_file(file.value):
-                yield file.value, file.is_written, file.format == "qcow2"
+                yield file
 
     def _require_same_chains(self, known: Definition, sources: Mapping[str, Source]) -> None:
         """Raises ClusterError if a <backingStore> overrides the header of an image, because corral follows headers."""

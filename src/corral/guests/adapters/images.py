@@ -6,46 +6,56 @@ the files, and `doubt` and `late_overlay` look for that before a start (GUEST-4)
 
 import os
 from collections import defaultdict, deque
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import cache
 from itertools import islice
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from corral import ClusterError
 from corral.guests.hook import is_below
 from corral.guests.pure.records import Guest, Sighting
-from corral.snapshots import inventory
-from corral.snapshots.definition import Definition, Obstacle, first_tie, gravest
-from corral.snapshots.inventory import Reference, Role
-from corral.snapshots.paths import exists, is_dir
-from corral.snapshots.qcow2 import backing_file, has_raw_backing
+from corral.snapshots import chains, inventory
+from corral.snapshots.definition import Definition, Obstacle, first_tie, format_of, gravest
+from corral.snapshots.inventory import VARSTORE_LABEL, Kind, Reference, Role
+from corral.snapshots.paths import is_dir, is_file, is_missing
+from corral.snapshots.qcow2 import backing_file
 from corral.snapshots.subject import OF_CORRAL
 
-CHAIN_MAX: Final = 100
 SEARCH_MAX: Final = 2000  # The search for an overlay looks at so many names on each datastore.
 SNAPSHOT_S: Final = 600  # An overlay is created at most this long before the last write to the disk below it.
 LAG_S: Final = 60  # The time of an overlay with data is at most this much older than that of the disk below it.
 SWITCH_S: Final = 10  # The time of a file, and libvirt's report of a snapshot, may each be some seconds behind.
+EJECT: Final = "eject it with `virsh change-media --eject`"
 
 
-def _is_found(path: str, check: Callable[[str], bool] = exists) -> bool:
-    """Returns whether a path passes `check`. A path that root may not look up, as on NFS with root_squash, counts as
-    missing. Any other failure of the lookup raises OSError (SNAP-8)."""
+class Behind(NamedTuple):
+    """The files behind an image. A guest has its data only with all of them.
+
+    It does not write the files in `backing`, which are the backing files with their parts. `own` has the parts of the
+    image itself, and the backing files that only its definition names. `below_qcow2` has the backing files that qcow2
+    headers name. If there may be further files, `unknown` has the reason."""
+
+    backing: tuple[str, ...] = ()
+    own: tuple[str, ...] = ()
+    below_qcow2: tuple[str, ...] = ()
+    unknown: str = ""
+
+
+def _is_found(path: str) -> bool:
+    """A path that root may not look up, as on NFS with root_squash, counts as missing. Any other failure of the lookup
+    raises OSError (SNAP-8)."""
     with suppress(PermissionError):
-        return check(path)
+        return not is_missing(path)
     return False
 
 
-def _chain(path: str) -> Iterator[str]:
-    for _ in range(CHAIN_MAX):
-        if not (below := backing_file(path)):
-            return
-        yield below
-        if has_raw_backing(path):
-            return
-        path = below
+def _may_exist(path: str) -> bool:
+    with suppress(OSError):
+        return not is_missing(path)
+    return True
 
 
 def _durable_time(path: str, known: int = 0) -> int:
@@ -69,10 +79,27 @@ def likely_datastores(definition: Definition, places: Mapping[str, str]) -> froz
     return frozenset((*definition.datastores, *named))
 
 
-def layers_of(file: Reference) -> list[Reference]:
-    """Returns a file and its backing files. These keep its role, because a guest has its data only with all of them."""
-    below = _chain(file.value) if file.format == "qcow2" else ()
-    return [file, *(file._replace(value=each) for each in below)]
+def behind(file: Reference, xml: str) -> Behind:
+    """Returns the files behind a file of the guest with this XML. Raises OSError."""
+    formats, found, unknown = inventory.backing_stores(xml).get(file.value, {}), list[chains.Layer](), ""
+    if file.kind is Kind.NVRAM and file.format and not _is_found(file.value):  # libvirt creates it at the first start.
+        return Behind()
+    try:
+        found.extend(chains.layers(file.value, file.format, formats))
+    except ClusterError as error:
+        unknown = str(error)
+    backing = [each.backing for each in found] + [part for each in found[1:] for part in each.parts]
+    own = [*(found[0].parts if found else ()), *(each for each in formats if each not in backing)]
+    below_qcow2 = [each.backing for each in found if each.format == "qcow2"]
+    return Behind(tuple(filter(None, backing)), tuple(filter(None, own)), tuple(filter(None, below_qcow2)), unknown)
+
+
+def _tie(file: Reference, files: Behind, path: str) -> str:
+    """Returns the obstacle for a file that is on no datastore, and that is `file` itself or lies behind it."""
+    if path != file.value and path not in files.below_qcow2:
+        return Obstacle.LOCAL_FILE.format(f"{file.label} needs a file that", path)
+    is_firmware = file.kind is Kind.BOOT or file.label == VARSTORE_LABEL
+    return (Obstacle.LOCAL_FILE if is_firmware else Obstacle.UNSHARED).format(file.label, path)
 
 
 def examine(definition: Definition, places: Mapping[str, str], in_use: Collection[str]) -> Definition:
@@ -85,31 +112,33 @@ def examine(definition: Definition, places: Mapping[str, str], in_use: Collectio
         return _datastore_of(os.path.realpath(path), places)
 
     for file in inventory.files(definition.xml):
-        if file.role is Role.MEDIUM and not os.path.exists(file.value):
+        if file.role is Role.MEDIUM and not _may_exist(file.value):
             continue
         try:
             if file.must_exist and datastore_of(file.value):
                 os.stat(file.value)
-            layers = layers_of(file)
-            below = (each.value for each in layers[1:])
+            below = (files := behind(file, definition.xml)).backing
             watched = (each for each in below if file.is_written or each in definition.backing or datastore_of(each))
             backing |= {each: _durable_time(each) for each in watched}
         except OSError as error:
-            if datastore_of(file.value):  # Only one host may be able to read any other file.
+            # Only one host may be able to read a file outside the datastores. Each start looks for the media again.
+            if datastore_of(file.value) and file.role is not Role.MEDIUM:
                 obstacles.append(Obstacle.UNREADABLE.format(file.label, error.filename, error.strerror))
-            layers = [file]
-        for path in (each.value for each in layers):
+            files = Behind()
+        if files.unknown and file.is_written:
+            obstacles.append(Obstacle.LOCAL_FILE.format(f"{file.label} may need a file that", files.unknown))
+        for path in (file.value, *files.backing, *files.own):
             if datastore := datastore_of(path):
                 datastores |= {datastore, _datastore_of(path, places) or datastore}  # A link may lie on another one.
             elif path in definition.on_datastores:
                 obstacles.append(Obstacle.STRAYED.format(file.label, path))
             elif file.is_written:
-                obstacles.append(Obstacle.UNSHARED.format(file.label, path))
+                obstacles.append(_tie(file, files, path))
             if file.role is not Role.MEDIUM and (datastore or path in definition.on_datastores):
                 shared.add(path)
     definition = replace(
         definition, datastores=tuple(sorted(datastores)), backing=backing, on_datastores=tuple(sorted(shared)),
-        backups=tuple(filter(os.path.exists, definition.backups)), obstacle=gravest(obstacles),
+        backups=tuple(filter(_may_exist, definition.backups)), obstacle=gravest(obstacles),
     )  # fmt: skip
     return replace(definition, obstacle=definition.doubt or doubt(definition, in_use) or definition.obstacle)
 
@@ -131,6 +160,9 @@ def misplaced(definition: Definition, places: Mapping[str, str]) -> str:
         should_be_shared = path in definition.on_datastores or (has_data and not definition.obstacle)
         if should_be_shared and not _datastore_behind_links(path, places):
             return Obstacle.UNSHARED.format(label, path)
+    for path in definition.on_datastores:  # A file that is gone may have been merged, and no start could use it.
+        if not _datastore_behind_links(path, places) and _may_exist(path):
+            return Obstacle.UNSHARED.format("data file", path)
     return ""
 
 
@@ -144,14 +176,17 @@ def datastores_of(paths: Iterable[str], places: Mapping[str, str]) -> tuple[str,
 def unshared_medium(xml: str, places: Mapping[str, str]) -> str:
     """Returns a sentence about a medium of a running guest that another host could not open, or ""."""
     for path in (each.value for each in inventory.files(xml) if each.role is Role.MEDIUM):
-        if not os.path.exists(path) or not _datastore_of(os.path.realpath(path), places):
-            return f"its medium {path} is missing or not on a datastore; eject it with `virsh change-media --eject`"
+        try:
+            if is_missing(path) or not _datastore_of(os.path.realpath(path), places):
+                return f"its medium {path} is missing or not on a datastore; {EJECT}"
+        except OSError as error:
+            return f"its medium {path} cannot be read: {error.strerror}; {EJECT}"
     return ""
 
 
 def look_suspicious(recorded: Iterable[Definition], in_use: Collection[str], earlier: dict[str, set[str]]) -> set[str]:
-    """Returns the UUIDs of the guests whose files should be examined again, because a file is missing or a disk has a
-    new overlay.
+    """Returns the UUIDs of the guests whose files should be examined again, because a file is missing, the record
+    lacks a file with data of the guest, or a disk has a new overlay.
 
     Opening a file may take its lock from another host. So `earlier` remembers for each disk the files in its directory
     that were no overlays of it, and this function updates that cache. Such a file is opened again only if it has a name
@@ -163,7 +198,7 @@ def look_suspicious(recorded: Iterable[Definition], in_use: Collection[str], ear
 
     @cache
     def below(path: str) -> str:
-        found = backing_file(path) if os.path.isfile(path) else ""
+        found = backing_file(path) if is_file(path) else ""
         return found and os.path.realpath(found)
 
     def has_overlay(disk: str, backups: Collection[str]) -> bool:
@@ -176,10 +211,19 @@ def look_suspicious(recorded: Iterable[Definition], in_use: Collection[str], ear
         earlier[disk] = others
         return False
 
+    def lists_all_files(definition: Definition) -> bool:
+        """An earlier version may have overlooked a file, so the first look at a disk reads its headers."""
+        is_checked = definition.disks and earlier.keys() >= {*definition.disks.values()}
+        if is_checked or definition.obstacle or not definition.datastores:
+            return True
+        written = {it.value: behind(it, definition.xml) for it in inventory.files(definition.xml) if it.is_written}
+        listed = {*definition.on_datastores}
+        return all(not it.unknown and listed >= {path, *it.backing, *it.own} for path, it in written.items())
+
     def is_sound(definition: Definition) -> bool:
         with suppress(OSError):
             needed = (each.value for each in inventory.files(definition.xml) if each.must_exist)
-            is_whole = all(map(os.path.exists, (*needed, *definition.backing)))
+            is_whole = not any(map(is_missing, (*needed, *definition.backing))) and lists_all_files(definition)
             return is_whole and not any(has_overlay(disk, definition.backups) for disk in definition.disks.values())
         return False
 
@@ -202,7 +246,7 @@ def doubt(definition: Definition, in_use: Collection[str]) -> str:
     """Looks in a guest's images for a snapshot or a block commit that is newer than its definition. Returns a sentence
     about the first sign of either, or ""."""
     for path, changed in definition.backing.items():
-        if not os.path.exists(path) or os.stat(path).st_mtime_ns != changed:
+        if not _is_found(path) or os.stat(path).st_mtime_ns != changed:
             return Obstacle.CHANGED_BACKING.format(path)
     for path in overlays(definition, in_use):
         return Obstacle.NEWER_OVERLAY.format(path)
@@ -214,7 +258,7 @@ def overlays(definition: Definition, in_use: Collection[str]) -> Iterator[str]:
     the files of backups, and the disks `in_use` of other guests."""
     disks = {os.path.realpath(path) for path in definition.disks.values()}
     directories = {os.path.dirname(path) for path in definition.disks.values()}
-    for directory in sorted(each for each in directories if _is_found(each, is_dir)):
+    for directory in sorted(each for each in directories if _is_found(each) and is_dir(each)):
         with os.scandir(directory) as entries:
             others = {entry.path for entry in entries if entry.path not in in_use and entry.is_file()}
         for path in sorted(others - {*definition.backups}):
@@ -303,9 +347,12 @@ def is_successor(new: Definition, guest: Guest) -> bool:
     mirrors = {*map(os.path.realpath, known.mirrors)}
     times = {os.path.realpath(path): changed for path, changed in known.backing.items()}
 
+    formats = {os.path.realpath(path): format_of(new.xml, target) for target, path in new.disks.items()}
+
     def has_sign(path: str) -> bool:
         with suppress(OSError):
-            chain = {path, *map(os.path.realpath, _chain(path))}
+            disk = Reference(Role.OWN, Kind.DISK, "", path, formats[path])
+            chain = {path, *map(os.path.realpath, behind(disk, new.xml).backing)}
             is_snapshot = chain & former and 0 < guest.recorded_at <= os.path.getmtime(path)
             is_commit = any(os.stat(each).st_mtime_ns != times[each] for each in chain & times.keys())
             return bool(is_snapshot or is_commit or chain & mirrors)

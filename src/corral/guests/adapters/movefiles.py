@@ -18,7 +18,7 @@ from typing import Final, NamedTuple, final
 
 from corral import ClusterError
 from corral.guests.adapters.guestfiles import GuestFiles, is_of_corral, marked
-from corral.guests.adapters.images import layers_of
+from corral.guests.adapters.images import behind
 from corral.guests.adapters.mirrors import copies_on_read
 from corral.guests.pure.records import MovedFile, MoveOrder, Moving
 from corral.snapshots import definition as definitions
@@ -28,7 +28,7 @@ from corral.snapshots.draft import Source
 from corral.snapshots.durable import rename_exclusively
 from corral.snapshots.inventory import Kind, Reference, Role
 from corral.snapshots.owners import give, owner_at, owner_of
-from corral.snapshots.paths import matching
+from corral.snapshots.paths import is_dir, is_file, lexists, matching
 from corral.snapshots.replicas.results import sendable
 from corral.snapshots.space import left_on
 from corral.snapshots.sparse import covered, data_in, drop_zeros
@@ -72,7 +72,7 @@ class MoveFiles:
         """Returns the directory for the new files twice: as DATASTORE/PATH, and as the path for the guest's XML."""
         name = order.to if "/" in order.to else str(self._subject.mountpoint(order.to))
         path = self._files.item_path(name)
-        if not (path and os.path.isdir(name)) or is_of_corral(path):
+        if not (path and is_dir(name)) or is_of_corral(path):
             raise ClusterError(f"{name} is no directory for images on a datastore; see `corral datastore list`")
         if _datastore(path) == order.source:
             raise ClusterError(f"{name} is on the datastore {order.source} itself; name another one")
@@ -117,7 +117,7 @@ class MoveFiles:
         disks, kept = {path: disk for disk, path in known.disks.items()}, set[str]()
         for file in inventory.references(known.xml):
             path = self._files.item_path(file.value) if file.value.startswith("/") else ""
-            source, disk, bases = sources.get(path), disks.get(file.value, ""), self._bases(file)
+            source, disk, bases = sources.get(path), disks.get(file.value, ""), self._bases(file, known)
             if not leaves(path):
                 if file.kind in (*inventory.FILES, Kind.STORAGE) and not (path or order.source):
                     left.append(f"its {file.label} stays, because it is on no datastore: {file.value}")
@@ -150,10 +150,12 @@ class MoveFiles:
         _require_space(sum(self._need(each, known, check) for each in wanted), top_name)
         return Plan(tuple(moved.values()), left)
 
-    def _bases(self, file: Reference) -> dict[str, str]:
-        """Maps the name of each backing file of an image to its path, which is "" outside datastores."""
+    def _bases(self, file: Reference, known: Definition) -> dict[str, str]:
+        """Maps the name of each file behind an image to its path, which is "" outside datastores. The first one is its
+        backing file, if it has one."""
         with suppress(OSError):  # `GuestFiles.sources` has read each file that moves.
-            return {_direct(each.value): self._files.item_path(each.value) for each in layers_of(file)[1:]}
+            files = behind(file, known.xml)
+            return {_direct(each): self._files.item_path(each) for each in (*files.backing, *files.own)}
         return {}
 
     def _media(self, known: Definition) -> Iterator[Source]:
@@ -161,7 +163,7 @@ class MoveFiles:
         for each in inventory.files(known.xml):
             if each.role is Role.MEDIUM and each.format in ("raw", ""):
                 path = self._files.item_path(each.value)
-                if path and not is_of_corral(path) and os.path.isfile(each.value):
+                if path and not is_of_corral(path) and is_file(each.value):
                     yield Source(path, _datastore(path), False, "", each.value)
 
     def _unused(self, moved: Mapping[str, MovedFile], used: Collection[str]) -> Iterator[str]:
@@ -192,7 +194,7 @@ class MoveFiles:
         return self._subject.original(path).lstat()
 
     def _exists(self, path: str) -> bool:
-        return os.path.lexists(self._subject.original(path))
+        return lexists(self._subject.original(path))
 
     def _can_use(self, source: Source, new: str, bandwidth: int, check: Callable[[], None]) -> bool:
         """Returns whether a path is free, or has the copy of a template that an earlier move has made."""

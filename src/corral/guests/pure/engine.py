@@ -246,7 +246,7 @@ class Restarter:
             return ""
         if guest.restoring:
             return guest.restoring.text
-        if guest.obstacle:
+        if guest.obstacle and not (guest.restarts_at_home and able):
             return f"its protection is suspended, because {guest.obstacle}"
         if not facts.is_current:
             return "the cluster has no quorum, or has not fenced a failed node yet"

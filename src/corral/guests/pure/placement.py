@@ -63,7 +63,8 @@ class Placement:
 
     def _suits(self, guest: Guest, node: int) -> bool:
         host, needs = self._hosts[node], guest.definition
-        has_files = {*needs.datastores} <= {*host.datastores} and (node == guest.home or not needs.is_saved)
+        needs_home = needs.is_saved or guest.restarts_at_home
+        has_files = {*needs.datastores} <= {*host.datastores} and (node == guest.home or not needs_home)
         return guest.may_use(node) and has_files
 
     def lack_for(self, guest: Guest, label: Label) -> str:

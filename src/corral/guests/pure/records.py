@@ -6,7 +6,7 @@ from typing import Annotated, Final, NamedTuple
 
 import msgspec
 
-from corral.snapshots.definition import Definition
+from corral.snapshots.definition import Definition, Obstacle
 from corral.snapshots.replicas.results import Replica
 
 NAME: Final = "corral:guests"  # The port and the status have this name.
@@ -237,6 +237,11 @@ class Guest(msgspec.Struct, frozen=True):
             *moved,
         }
 
+    @property
+    def restarts_at_home(self) -> bool:
+        """Returns whether a guest with an obstacle has failed, and may start again where it has its local file."""
+        return bool(self.end and self.home) and self.definition.obstacle_kind is Obstacle.LOCAL_FILE
+
     def may_use(self, node: int) -> bool:
         return node in self.hosts or not self.hosts
 
@@ -312,6 +317,7 @@ UNCHECKED: Final = "unchecked"  # The host could not finish its checks.
 NO_SNAPSHOT: Final = "snapshot"  # A scheduled snapshot is overdue, or a restore cannot be completed.
 UNFINISHED_MOVE: Final = "move"  # The host cannot end an interrupted move.
 AT_RISK: Final = "risk"  # A setting of the host may leave each of its guests off.
+HOOK_FAILS: Final = "hook"  # libvirt cannot run the hook, so its restart would end all guests of the host.
 KEPT_EDIT: Final = "edit"  # The host has a change of a definition that the record lacks.
 UNRESTORED: Final = "it cannot start"  # The text of a NO_SNAPSHOT about a restore begins with these words.
 

@@ -33,7 +33,16 @@ from corral.snapshots.subject import Subject, opened
 
 TPM_FILE: Final = re.compile(r"(tpm2?)-00\.(permall|volatilestate|savestate)")  # swtpm has only these names.
 TARGET: Final = re.compile(r"[a-z0-9]{1,32}")
-SINGLE: Final = ("devices", "os", "os/nvram", "os/kernel", "os/initrd", "devices/tpm/backend[@type='emulator']")
+SINGLE: Final = (
+    "devices",
+    "os",
+    "os/loader",
+    "os/nvram",
+    "os/varstore",
+    "os/kernel",
+    "os/initrd",
+    "devices/tpm/backend[@type='emulator']",
+)
 INVALID: Final = "the definition in this point is not as libvirt writes it; take another point"
 
 
@@ -238,20 +247,26 @@ class GuestAdoption:
                 disk.findall("source")[0].set("file", name)
 
     def _place_nvram(self) -> None:
+        def tags(root: Element) -> set[str]:
+            return {each.tag for each in inventory.variable_stores(root)}
+
         def formats(root: Element) -> set[str]:
-            return {each.attrib["format"] for each in root.iterfind("os/*[@format]")} - {"raw"}
+            return {each.attrib["format"] for each in root.iterfind("os/*[@format]")} - {"raw"} | tags(root)
 
         own = next((each.value for each in self._files if each.kind is Kind.NVRAM), "")
-        for nvram in self._root.iterfind("os/nvram"):
-            if offered := self._by_name.get((nvram.text or "").strip() or attribute(nvram, "source", "file")):
+        for nvram in inventory.variable_stores(self._root):
+            if offered := self._by_name.get(inventory.path_of_variables(nvram)):
                 name = self._take(offered, self._source_at(own) if own else None)
             elif own and formats(self._root) == formats(self._present):
                 name = own
             else:
                 name = self._new(self._first, is_written=True).named  # libvirt makes it at the first start.
-            nvram.attrib.pop("type", None)
-            nvram[:], nvram.text = [], name
+            editing.name_variables(nvram, name)
             self._allowed.add(name)
+        own = next((each.value for each in self._files if each.kind is Kind.BOOT and each.is_written), "")
+        for loader in filter(inventory.is_writable, self._root.iterfind("os/loader")):
+            if offered := self._by_name.get((loader.text or "").strip()):
+                loader.text = self._take(offered, self._source_at(own) if own else None)
 
     def _place_boot_files(self) -> Iterator[str]:
         """Yields an objection to each kernel or initrd that is neither in the point, nor that of the guest."""

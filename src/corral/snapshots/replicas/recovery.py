@@ -20,7 +20,7 @@ from uuid import uuid4
 from xml.etree.ElementTree import Element, tostring
 
 from corral import ClusterError, Permissions
-from corral.snapshots import editing, history, identity, qcow2, qemuconf
+from corral.snapshots import editing, history, identity, inventory, qcow2, qemuconf
 from corral.snapshots.definition import Definition
 from corral.snapshots.durable import sync_directory
 from corral.snapshots.inventory import MEDIA, TPM_STATE
@@ -161,10 +161,10 @@ class Recovery:
                 disk.remove(source)
         for drive in (each for each in root.iterfind("devices/disk") if each.find("source") is None):
             drive.set("type", "file")
-        for nvram in root.iterfind("os/nvram"):
-            if (text := (nvram.text or "").strip()) and text not in names:
-                nvram.text = str(to / f"{uuid4().hex[:8]}.nvram")  # libvirt makes it at the first start.
-                own.add(nvram.text)
+        for store in inventory.variable_stores(root):
+            if (path := inventory.path_of_variables(store)) and path not in names:
+                editing.name_variables(store, path := str(to / f"{uuid4().hex[:8]}.nvram"))  # libvirt makes it.
+                own.add(path)
         editing.rename(root, lambda path: names.get(path, path))
         return own | {*names.values()}
 

@@ -15,7 +15,7 @@ from xml.etree.ElementTree import Element
 
 from corral import ClusterError
 from corral.snapshots import identity
-from corral.snapshots.inventory import CHARACTER_DEVICES, DEPTH_MAX, TEXTS, Node, walk
+from corral.snapshots.inventory import CHARACTER_DEVICES, DEPTH_MAX, TEXTS, Node, is_writable, walk
 
 CHARACTERS: Final = ("pty", "null", "vc", "unix", "spicevmc", "spiceport", "qemu-vdagent")
 VIRTUAL: Final = (
@@ -45,10 +45,13 @@ HARMLESS: Final = {
     "devices/rng/backend": r"/dev/u?random",
     "os/loader": FIRMWARE,
     "os/nvram@template": FIRMWARE,
+    "os/varstore@template": FIRMWARE,
     "clock@timezone": r"\w+(/[\w+-]+)+",
     "resource/partition": "/machine",
 }
-OWN: Final = re.compile(r"(devices/disk|os/nvram)/source@file|os/(nvram|kernel|initrd)|devices/tpm/backend/source@path")
+OWN: Final = re.compile(
+    r"(devices/disk|os/nvram)/source@file|os/(nvram|kernel|initrd)|(os/varstore|devices/tpm/backend/source)@path"
+)
 PATHS: Final = re.compile(
     r".*[@/](file|path|dir|socket|template|tap|vhost|logFile)"
     r"|devices/(emulator|rng/backend)|os/(loader|dtb|shim|acpi/.*)"
@@ -102,7 +105,7 @@ def _objections_to(node: Node, own: Collection[str]) -> Iterator[str]:
         return
     if path in TYPES and element.get("type") not in TYPES[path]:
         yield f"<{element.tag}> of the type {element.get('type')}"
-    if path == "os/loader" and element.get("type") == "pflash" and element.get("readonly") != "yes":
+    if path == "os/loader" and is_writable(element):
         yield "a firmware that the guest can write"
     # libvirt joins the texts of an element and of its children.
     if len(element) and (PATHS.fullmatch(path) or OWN.fullmatch(path)) and "".join(element.itertext()).strip():
@@ -136,3 +139,4 @@ def images_of(root: Element) -> Iterator[tuple[str, str]]:
         kinds = {each.attrib["format"] for each in root.iterfind("os/*[@format]")} or {"raw"}
         paths = (nvram.text or "").strip(), *(each.attrib["file"] for each in nvram.iterfind("source[@file]"))
         yield from ((path, kind) for path in paths if path for kind in kinds)
+    yield from ((each.attrib["path"], "raw") for each in root.iterfind("os/varstore[@path]"))
