@@ -24,6 +24,7 @@ PROTECTED = "protected"  # This file in STATE lists the guests that had a record
 TEST_NAME = "corral-hook-test"  # The service starts a guest of this name to learn whether libvirt runs the hook.
 TEST_REFUSAL = "the hook of corral works"
 ANSWER_S = 60
+LOCAL_S = 6  # A guest that is not listed, and has no file on a datastore, waits only so long for the service.
 PREFIX = "corral: "
 ADMITTED = "admitted"
 
@@ -91,12 +92,13 @@ def refusal(address: str, operation: str, xml: str) -> str:
     uuid, mounts = xml.partition("<uuid>")[2][:36], corral_mounts()
     is_listed = _may_be_listed(uuid)
     paths = (os.path.realpath(unescape(path)) for path in re.findall(r"""(?<=['>])/[^'<]*""", xml))
-    # The list may lack a guest that was protected while the service was stopped. Other guests never wait for a mount.
-    if not is_listed and not any(is_below(path, mount) for path in paths for mount in mounts):
+    # The list may lack a guest that was protected while the service was stopped, and its former disks may be local.
+    is_local = not is_listed and not any(is_below(path, mount) for path in paths for mount in mounts)
+    if is_local and listed_guests(STATE) is None:  # A service that has never read the records would refuse any guest.
         return ""
     try:
         with socket.socket(socket.AF_UNIX) as service:
-            service.settimeout(ANSWER_S)
+            service.settimeout(LOCAL_S if is_local else ANSWER_S)
             service.connect(address)
             service.sendall(f"{operation}\n{xml}".encode())
             service.shutdown(socket.SHUT_WR)
@@ -104,10 +106,23 @@ def refusal(address: str, operation: str, xml: str) -> str:
                 return "" if answer == ADMITTED else answer
     except OSError:
         pass
-    silent = "the guest is protected, and the service corral-guests does not answer on this host; start that service"
+    return "" if is_local else _refusal_without_service(uuid, is_listed)
+
+
+def _refusal_without_service(uuid: str, is_listed: bool) -> str:
+    cause = "the service corral-guests does not answer on this host; start that service"
+    silent = f"the guest is protected, and {cause}"
     if is_listed:  # A datastore without its record proves nothing, because the records may have moved.
         return f"{silent}. If the guest is not protected any more, you may remove its UUID from {STATE}/{PROTECTED}"
-    return silent if has_record(uuid) else ""
+    for mount in corral_mounts():
+        try:
+            os.lstat(f"{mount}/{DIRECTORY}/{uuid}")
+        except FileNotFoundError:
+            continue
+        except OSError as error:
+            return f"the guest may be protected, because {mount} cannot be read ({error.strerror}), and {cause}"
+        return silent
+    return ""
 
 
 if __name__ == "__main__":

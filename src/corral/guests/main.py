@@ -306,7 +306,7 @@ async def _run_service(settings: Settings) -> None:
         tasks.create_task(requests.moves.run())
         tasks.create_task(Replication(service).run())
         tasks.create_task(SpaceCounter(service, cluster).run())
-        await asyncio.start_unix_server(partial(_answer_hook, Admission(service)), hookfile.SOCKET)
+        await asyncio.start_unix_server(partial(_answer_hook, Admission(service, cluster)), hookfile.SOCKET)
         await stopped.wait()
         await asyncio.gather(requests.snapshots.close(), requests.moves.close())
         if is_shutting_down := await _is_shutting_down():

@@ -1,15 +1,17 @@
 """Answers the hook of libvirt. A protected guest may start only after its record names this host (GUEST-1)."""
 
 import asyncio
+from contextlib import suppress
 from typing import Final, final
 
 from msgspec.structs import replace
 
-from corral import ClusterError
+from corral import Cluster, ClusterError
 from corral.guests.pure import rules
 from corral.guests.pure.activities import Activity
-from corral.guests.pure.records import Guest
+from corral.guests.pure.records import NAME, Guest
 from corral.guests.pure.rules import Start
+from corral.guests.pure.status import overview
 from corral.guests.serving.service import Service
 from corral.snapshots import definition as definitions
 from corral.snapshots.definition import Definition
@@ -17,25 +19,51 @@ from corral.snapshots.definition import Definition
 ADMIT_S: Final = 45
 MARK_S: Final = 15  # For a migration, libvirt calls the hook with "prepare" within this time after "migrate".
 REMOVAL_S: Final = 20
+ASK_S: Final = 5  # The other members must send their statuses within this time.
 
 
 @final
 class Admission:
     """Decides whether libvirt may start a guest, or receive it in a migration."""
 
-    def __init__(self, service: Service) -> None:
+    def __init__(self, service: Service, cluster: Cluster) -> None:
         self._service: Final = service
+        self._cluster: Final = cluster
 
     async def admit(self, operation: str, xml: str) -> None:
         """Returns when libvirt may go on with this operation of its hook. Raises ClusterError with the reason."""
         service, given = self._service, definitions.parse(xml)
+        is_blind = not service.me.has_records
+        if is_blind and not self._is_listed(given):  # The hook may not wait for a datastore that hangs.
+            await self._ask_others(given)
         try:
             async with asyncio.timeout(ADMIT_S):
                 await (self._expect(given) if operation == "migrate" else self._record(given))
         except (OSError, TimeoutError) as error:
-            if service.local.protected is None or given.uuid in {*service.local.protected, *service.records.guests}:
+            if service.local.protected is None or self._is_listed(given):
                 cause = str(error) or "the datastore does not answer"
                 raise ClusterError(f"the records on {service.datastore} cannot be used: {cause}") from None
+            if not is_blind:
+                await self._ask_others(given)
+
+    def _is_listed(self, given: Definition) -> bool:
+        """Returns whether a guest had a record when this host last read the records."""
+        return given.uuid in (self._service.local.protected or ()) or given.uuid in self._service.records.guests
+
+    async def _ask_others(self, given: Definition) -> None:
+        """Raises ClusterError if another host knows that a guest is protected, which may have happened since this host
+        last read the records (GUEST-1). The statuses name each protected guest, or the UUID of a damaged record. A host
+        that cannot read the records either still reports the protected guests that may run there."""
+        service = self._service
+        known = {uuid for host in service.peers.hosts.values() if host.testimony for uuid in host.testimony.images}
+        with suppress(ClusterError, TimeoutError):  # A host that reaches no other member has no working datastore.
+            async with asyncio.timeout(ASK_S):
+                known.update(each.name for each in overview(await self._cluster.statuses(NAME)).guests)
+        if known & {given.uuid, given.name}:
+            raise ClusterError(
+                f"other hosts report that the guest is protected, and this host cannot use the records on "
+                f"{service.datastore}; see `corral guest list` and `corral health`"
+            )
 
     async def _expect(self, given: Definition) -> None:
         """Notes that a guest is about to migrate to this host. It first waits until the service has removed any old
