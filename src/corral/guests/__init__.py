@@ -38,7 +38,7 @@ from corral.guests.pure.census import (
 from corral.guests.pure.records import (
     CANNOT_RECEIVE, CANNOT_SEND, CANNOT_START, EVACUATION_S, EVERY_MAX, EVERY_MIN, ISOLATION_S, KEPT_EDIT, NAME,
     NO_SNAPSHOT, OUTDATED, PRIORITY_MAX, RESTART, TAKEN, TARGETS_MAX, UNCHECKED, UNFINISHED_MOVE, UNREACHED, WATCHDOG,
-    Host, MoveOrder, Schedule, floor_refusal, needs_watchdog, AT_RISK,
+    Host, MoveOrder, Schedule, floor_refusal, needs_watchdog, AT_RISK, HOOK_FAILS,
 )  # fmt: skip
 from corral.guests.pure.status import (
     ACTIVE, NO_SERVICE, GuestStatus, Overview, Unprotected, doubt_about, is_recent, is_reported, overview, unpack,
@@ -47,7 +47,7 @@ from corral.guests.pure.status import (
 
 __all__ = [
     "ACTIVE", "AT_RISK", "CANNOT_RECEIVE", "CANNOT_SEND", "CANNOT_START", "CENSUS", "EVACUATION_S", "EVERY_MAX",
-    "EVERY_MIN", "ISOLATION_S", "KEPT_EDIT", "LOST_LUN", "NAME", "NO_SERVICE", "NO_SNAPSHOT", "OUTDATED",
+    "EVERY_MIN", "HOOK_FAILS", "ISOLATION_S", "KEPT_EDIT", "LOST_LUN", "NAME", "NO_SERVICE", "NO_SNAPSHOT", "OUTDATED",
     "PRIORITY_MAX", "RESTART", "TAKEN", "TARGETS_MAX", "UNCHECKED", "UNFINISHED_MOVE", "UNPROTECTED", "UNREACHED",
     "WATCHDOG", "Census", "GuestStatus", "Host", "MoveOrder", "Overview", "Schedule", "Unprotected", "UnprotectedList",
     "decode_census", "doubt_about", "floor_refusal", "is_accounted_for", "is_recent", "is_reported", "needs_watchdog",

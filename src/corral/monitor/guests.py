@@ -13,6 +13,7 @@ from corral.guests import (
     CANNOT_SEND,
     CANNOT_START,
     CENSUS,
+    HOOK_FAILS,
     KEPT_EDIT,
     LOST_LUN,
     NAME,
@@ -164,6 +165,8 @@ def _findings_of(host: Host, seen: Overview) -> Failed:
         names = [name for name in finding.guests if name in wanted] * host.takes_guests
         if finding.kind == KEPT_EDIT:
             yield CheckCode.GUEST_EDIT_KEPT, host.node, KeptEdit("".join(finding.guests), finding.text)
+        elif finding.kind == HOOK_FAILS:
+            yield CheckCode.GUEST_HOOK_FAILS, host.node, FailingHook(finding.text)
         elif finding.kind == AT_RISK:
             for guest in (each for each in seen.guests if each.node == host.node and each.state in ACTIVE):
                 yield CheckCode.GUEST_NOT_PROTECTED, host.node, GuestAtRisk(guest.name, guest.state, finding.text)
@@ -254,6 +257,17 @@ class UnfitHost(HealthFinding, frozen=True):
         if self.problem == OUTDATED:
             return site.step(node, "restart that service, which leaves its guests running", RESTART)
         return site.step(node, f"remove that cause ({PAGE}); this shows the log", LOG)
+
+
+class FailingHook(UnfitHost, frozen=True):
+    def cause(self, site: Site, node: NodeId) -> str:
+        return f"{site.node(node)} starts no guest, and a restart of libvirt would end all its guests: {self.problem}"
+
+    def next_step(self, site: Site, node: NodeId) -> NextStep:
+        return NextStep(
+            "do not restart libvirt there, and do not update it. Let it run the hook again, or first move all guests "
+            "away from that host (docs/recover/troubleshooting.md)"
+        )
 
 
 class UnknownGuests(HealthFinding, frozen=True):

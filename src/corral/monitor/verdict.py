@@ -41,6 +41,7 @@ class CheckCode(StrEnum):
     DEADLOCK = "DEADLOCK"
     FILESYSTEM_FULL = "FILESYSTEM_FULL"
     CERTIFICATE_ENDED = "CERTIFICATE_ENDED"
+    GUEST_HOOK_FAILS = "GUEST_HOOK_FAILS"
     GUEST_DOWN = "GUEST_DOWN"
     NODE_NOT_KNOWN = "NODE_NOT_KNOWN"
     NODE_STOPPED = "NODE_STOPPED"
@@ -124,6 +125,7 @@ _ERRORS: Final = frozenset(
         CheckCode.DEADLOCK,
         CheckCode.FILESYSTEM_FULL,
         CheckCode.CERTIFICATE_ENDED,
+        CheckCode.GUEST_HOOK_FAILS,
         CheckCode.GUEST_DOWN,
     }
 )

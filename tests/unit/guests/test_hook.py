@@ -1,14 +1,16 @@
 """The hook of libvirt as a real script, also with a broken program or Python, and the service's watch over it."""
 
 import asyncio
+import errno
 import os
 import socket
 import subprocess
 import sys
 import threading
+import time
 from contextlib import contextmanager
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -19,6 +21,7 @@ from corral.guests.adapters.hypervisor import Hypervisor
 from corral.guests.adapters.ledger import Ledger
 from corral.snapshots import qemuconf
 from tests.support.guests import faults
+from tests.support.guests.libvirt import xml_of
 from tests.unit.guests.domains import UUID, xml_with
 
 OTHER = UUID.replace("1", "2")
@@ -129,6 +132,25 @@ def test_without_its_service_the_hook_refuses_a_guest_with_a_record(host):
         assert "does not answer" in host.refusal(host.mount / "web")
 
 
+def test_without_its_service_the_hook_takes_no_error_for_a_missing_record(host):
+    (host.mount / hook.DIRECTORY).rmdir()
+    assert host.refusal(host.mount / "web") == ""
+    (host.mount / hook.DIRECTORY).symlink_to(hook.DIRECTORY)
+    assert "may be protected" in host.refusal(host.mount / "web"), "GUEST-1"
+    assert host.refusal() == ""
+
+
+def test_the_service_can_refuse_a_local_guest_that_an_outdated_list_lacks(host, monkeypatch):
+    host.list(OTHER)
+    with service("it is protected"):
+        assert "it is protected" in host.refusal(), "GUEST-1"
+    monkeypatch.setattr(hook, "LOCAL_S", 0.01)
+    with socket.socket(socket.AF_UNIX) as silent:
+        silent.bind(str(hookfile.SOCKET))
+        silent.listen()
+        assert hook.refusal(str(hookfile.SOCKET), "prepare", xml_with()) == ""
+
+
 @pytest.mark.parametrize("is_local", [True, False])
 def test_a_former_directory_of_the_records_admits_no_listed_guest(host, is_local):
     host.list(UUID)
@@ -230,7 +252,18 @@ def test_the_hook_is_tested_again_only_after_a_change(host):
     with pytest.raises(ClusterError, match=r"cannot run its program \(.*python"):
         watch.check(test)
     watch.settle(is_needed=False)
-    assert hookfile.HOOK.exists(), "it stops no unprotected guest"
+    assert (hookfile.HOOK.exists(), watch.danger) == (True, ""), "it stops no unprotected guest"
+
+
+def test_a_policy_that_begins_to_deny_the_hook_is_noticed(host, monkeypatch):
+    watch, later = hookfile.HookWatch(), time.monotonic() + hookfile.RETEST_S + 60
+    with service(""):
+        watch.check(host.start_test)
+    monkeypatch.setattr(os, "access", lambda *_: False)
+    watch.check(host.start_test)
+    monkeypatch.setattr(hookfile, "time", Mock(monotonic=lambda: later))
+    with pytest.raises(ClusterError, match="cannot run the hook"):
+        watch.check(host.start_test)
 
 
 @pytest.mark.parametrize(
@@ -258,8 +291,9 @@ def test_a_hook_that_libvirt_cannot_run_is_away_only_while_no_guest_is_protected
     with pytest.raises(ClusterError, match=f"cannot run the hook.*Permission denied.*{module}"):
         watch.check(host.start_test)
     watch.settle(is_needed=True)
-    assert hookfile.HOOK.exists()
+    assert (hookfile.HOOK.exists(), "Permission denied" in watch.danger) == (True, True)
     watch.settle(is_needed=False)
+    assert not watch.danger
     hookfile.install(is_needed=False)  # The host has booted.
     assert not hookfile.HOOK.exists()
     with pytest.raises(ClusterError, match=f"{module}.*The hook is removed"):
@@ -286,6 +320,28 @@ def test_the_service_needs_the_hook_for_any_record_and_for_the_records_of_anothe
         assert not await needs_hook(world, 95)
 
     faults.play(story, hosts=2)
+
+
+@pytest.mark.parametrize("reads", [True, False], ids=["others read the records", "no host reads the records"])
+def test_a_host_without_the_records_admits_no_guest_that_was_protected_while_it_was_off(reads):
+    async def admit(host, name):
+        await host.service_process.call(host.admission.admit, "prepare", xml_of(name, "/fast/former", 1))
+
+    async def story(world):
+        host, failure = world.hosts[2], AsyncMock(side_effect=OSError(errno.EIO, "it fails"))
+        await world.add_guest("earlier", 1)
+        with faults.power_lost(world, host):
+            await asyncio.sleep(30)
+            await world.add_guest("g", 1)
+        for each in [host] if reads else world.hosts.values():
+            each.service.store._use = failure
+        await asyncio.sleep(40)
+        assert host.protected == {"earlier"}
+        with pytest.raises(ClusterError, match="other hosts report that the guest is protected"):
+            await admit(host, "g")
+        await admit(host, "unprotected")
+
+    faults.play(story)
 
 
 def test_a_service_that_has_not_read_the_census_yet_leaves_the_hook_alone():

@@ -7,9 +7,9 @@ from unittest.mock import Mock
 import pytest
 
 from corral.base.errors import ClusterError
-from corral.guests.adapters import hypervisor, migrations
+from corral.guests.adapters import hookfile, hypervisor, migrations
 from corral.guests.pure import rules, states
-from corral.guests.pure.records import Guest, Runner, Wanted
+from corral.guests.pure.records import HOOK_FAILS, Guest, Runner, Wanted
 from corral.snapshots import definition
 from corral.snapshots.definition import Copy
 from tests.unit.guests.domains import UUID, xml_with
@@ -163,6 +163,27 @@ def test_datastores_are_found_through_links_and_pools_and_read_once(libvirt, hos
     for _ in range(2):
         assert asyncio.run(host.datastores({UUID: "g"}, places)) == {UUID: ("a", "b", "c")}
     assert read.call_count == 1
+
+
+@pytest.mark.parametrize("policy", ["", "startupPolicy='optional'"])
+def test_only_a_missing_medium_is_left_out_of_a_start(libvirt, host, tmp_path, policy):
+    """libvirt leaves an optional medium out after any error."""
+    source = f"<source file='{tmp_path}/cd' {policy}/><target dev='sda'/>"
+    domain, libvirt.VIR_DOMAIN_START_FORCE_BOOT = in_state(libvirt, (5, 0)), 8
+    domain.XMLDesc = lambda _: xml_with(f"<disk type='file' device='cdrom'>{source}</disk>")
+    (tmp_path / "cd").symlink_to("cd")
+    with pytest.raises(ClusterError, match="cd cannot be read: Too many levels"):
+        asyncio.run(host.start(UUID, from_disk=False))
+    assert not domain.method_calls
+    (tmp_path / "cd").unlink()
+    asyncio.run(host.start(UUID, from_disk=False))
+    assert (domain.updateDeviceFlags.called, domain.createWithFlags.called) == (not policy, True)
+
+
+def test_a_hook_that_libvirt_cannot_run_is_announced(host):
+    assert not host.findings
+    host.hook._judge(f"Child process ({hookfile.HOOK} corral-hook-test prepare) unexpected exit status 126")
+    assert [(each.kind, "status 126" in each.text) for each in host.findings] == [(HOOK_FAILS, True)]
 
 
 def test_a_stop_fails_only_if_the_guest_is_still_active(libvirt, host):

@@ -234,6 +234,7 @@ tests:
       - {series: 'corral_health_check{job="corral",instance="a",code="PATH_LOST",severity="warning"}', values: 0x10 1x70}
       - {series: 'corral_health_check{job="corral",instance="a",code="LUN_SLOW",severity="warning"}', values: 0x10 1x70}
       - {series: 'corral_health_check{job="corral",instance="a",code="QUOTA_NEARLY_FULL",severity="warning"}', values: 0x10 1x70}
+      - {series: 'corral_health_check{job="corral",instance="a",code="GUEST_HOOK_FAILS",severity="error"}', values: 0x10 1x70}
       - {series: 'corral_health_check{job="corral",instance="a",code="GUEST_DOWN",severity="error"}', values: 0x10 1x70}
       - {series: 'corral_health_check{job="corral",instance="a",code="GUEST_HOST_UNFIT",severity="warning"}', values: 0x10 1x70}
       - {series: 'corral_health_check{job="corral",instance="a",code="GUEST_STATES_UNKNOWN",severity="warning"}', values: 0x10 1x70}
@@ -624,6 +625,14 @@ tests:
           - exp_labels: {severity: page, cluster: home, code: GUEST_DOWN}
             exp_annotations:
               summary: A protected guest of cluster home does not run
+              description: *health
+      - {eval_time: 11m, alertname: CorralGuestHookFails}
+      - eval_time: 75m
+        alertname: CorralGuestHookFails
+        exp_alerts:
+          - exp_labels: {severity: page, cluster: home, code: GUEST_HOOK_FAILS}
+            exp_annotations:
+              summary: A restart of libvirt would end all guests of a host of cluster home
               description: *health
       - {eval_time: 11m, alertname: CorralGuestHostUnfit}
       - eval_time: 75m

@@ -262,6 +262,7 @@ FAULTS = [
     ("CLONES_TAKE_TURNS", mounted(takes_turns=True), 2, "corral gfs enable-parking /srv/data"),
     ("DISCARD_FAILED", mounted(discard_error="the host is full"), 2, "corral gfs trim /srv/data"),
     ("PATH_LOST", mounted(lun=LunState(paths=2, working_paths=1)), 2, "corral gfs check-device /dev/sdb"),
+    ("GUEST_HOOK_FAILS", with_guest(finding=Finding("hook", "libvirt cannot run the hook")), 2, ""),
     ("GUEST_DOWN", with_guest("failed", why="it has crashed"), None, "corral guest start -- " + shell_word("it's <b>")),
     ("GUEST_DOWN", with_guest("waiting", why="it may still run"), None, "corral guest list"),
     ("GUEST_NOT_PROTECTED", with_guest(risk="a block job runs"), 2, "corral guest list"),

@@ -32,6 +32,7 @@ SCRATCH: Final = Path("/var/lib/libvirt/boot")  # virt-install has its temporary
 SYSTEM_PYTHON: Final = "/usr/bin/python3"
 SELINUX: Final = Path("/sys/fs/selinux/enforce")
 APPARMOR: Final = Path("/sys/module/apparmor/parameters/enabled")
+RETEST_S: Final = 900  # A security policy can begin to deny the hook without a change of any file.
 RETRY_S: Final = 20  # Each failed test leaves lines in the logs of libvirt and of the security module.
 ERROR_MAX: Final = 200
 REFUSED: Final = f" status 1: {hook.PREFIX}"  # In an error of libvirt, the reason of the hook follows these words.
@@ -153,13 +154,19 @@ def _stamp() -> object:
 
 @final
 class HookWatch:
-    """Knows whether libvirt runs the hook. If libvirt cannot run it, no guest starts on this host, so the hook is then
-    removed for as long as no guest is protected."""
+    """Knows whether libvirt runs the hook. If libvirt cannot run it, no guest starts on this host, and a restart of
+    libvirt ends all that run. So the hook is then removed for as long as no guest is protected."""
 
     def __init__(self) -> None:
         self._tested: object = None  # The last test has had these files.
         self._problem, self._retry_at = "", -math.inf
         self._blocks_all = False
+
+    @property
+    def danger(self) -> str:
+        """Returns the cause while libvirt has the hook and cannot run it, and otherwise "". When libvirt starts, it
+        runs the hook for each running guest, and kills the guest if that fails."""
+        return self._problem if self._blocks_all else ""
 
     def forget(self) -> None:
         """Requests a new test, because libvirt has restarted."""
@@ -170,7 +177,7 @@ class HookWatch:
         to start the guest TEST_NAME, and returns the error of libvirt, or ""."""
         if not exists(HOOK):
             raise ClusterError(_content(REMOVED) or f"its hook {HOOK} is missing; restart the service corral-guests")
-        if self._tested != (stamp := _stamp()) or (self._problem and time.monotonic() >= self._retry_at):
+        if self._tested != (stamp := _stamp()) or time.monotonic() >= self._retry_at:
             self._judge(start_test())
             self._tested = stamp
         if self._problem:
@@ -179,9 +186,9 @@ class HookWatch:
     def _judge(self, error: str) -> None:
         is_ours = f"{HOOK} {hook.TEST_NAME} " in error  # libvirt names the command of the hook that has failed.
         self._blocks_all = is_ours and REFUSED not in error
-        self._retry_at = time.monotonic() + RETRY_S * is_ours
+        self._retry_at = time.monotonic() + (RETRY_S if is_ours else 0)
         if hook.TEST_REFUSAL in error:
-            self._problem = ""
+            self._problem, self._retry_at = "", time.monotonic() + RETEST_S
         elif self._blocks_all:
             cause = " ".join(error.rpartition(") unexpected ")[2].split())[-ERROR_MAX:]
             self._problem = f"libvirt cannot run the hook of corral ({cause}){_suspect()}"

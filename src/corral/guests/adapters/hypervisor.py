@@ -23,11 +23,11 @@ from corral.guests.adapters.qemu import QEMU_STATE, status_of
 from corral.guests.adapters.threads import Threads
 from corral.guests.hook import PREFIX, TEST_NAME
 from corral.guests.pure import states
-from corral.guests.pure.records import Domain, End, Finding
+from corral.guests.pure.records import HOOK_FAILS, Domain, End, Finding
 from corral.snapshots import definition, editing, inventory, qcow2
 from corral.snapshots.definition import Copy, Definition, Machine, Snapshots
-from corral.snapshots.inventory import Kind
-from corral.snapshots.paths import exists
+from corral.snapshots.inventory import Kind, Reference, Role
+from corral.snapshots.paths import exists, is_missing
 
 QEMU_CONFIG: Final = Path("/etc/libvirt/qemu")
 QEMU_AUTOSTART: Final = QEMU_CONFIG / "autostart"
@@ -78,6 +78,22 @@ def _stamp(path: Path | str) -> tuple[int, int] | None:
     return status.st_ino, status.st_mtime_ns
 
 
+def _missing_media(xml: str) -> Iterator[Reference]:
+    """Yields the CDs and floppies that do not exist. Raises ClusterError if a lookup fails otherwise, because libvirt
+    would take any error of an optional medium for its absence. Only QEMU may be allowed to see a file on NFS."""
+    for medium in (each for each in inventory.references(xml) if each.role is Role.MEDIUM):
+        try:
+            if medium.value.startswith("/") and is_missing(medium.value):
+                yield medium
+        except PermissionError:
+            continue
+        except OSError as error:
+            raise ClusterError(
+                f"its medium {medium.value} cannot be read: {error.strerror}; repair that, or eject the medium with "
+                "`virsh change-media --eject --config`"
+            ) from None
+
+
 @final
 class Hypervisor:
     """A connection to libvirt. `changed(uuid, end)` is called in another thread when a guest has ended, and with an
@@ -93,7 +109,7 @@ class Hypervisor:
         self._connection: Any = None
         self.hook: Final = HookWatch()
         self.migrations: Final = Migrations(self.libvirt, self.domain, bandwidth, is_direct=is_direct)
-        self.findings: tuple[Finding, ...] = ()  # These are about the settings of libvirt.
+        self._of_settings: tuple[Finding, ...] = ()
         self._memory: dict[tuple[str, int], int] = {}
         self._since: dict[tuple[str, states.State], float] = {}  # A guest was first seen in its state at this time.
         self._definitions: dict[str, tuple[object, Copy]] = {}
@@ -101,6 +117,11 @@ class Hypervisor:
         self.libvirt.registerErrorHandler(lambda *_: None, None)
         self.libvirt.virEventRegisterDefaultImpl()
         threading.Thread(target=self._take_events, daemon=True).start()
+
+    @property
+    def findings(self) -> tuple[Finding, ...]:
+        """Returns the faults in the settings of libvirt, and that of a hook which it cannot run."""
+        return (*self._of_settings, Finding(HOOK_FAILS, danger)) if (danger := self.hook.danger) else self._of_settings
 
     def _take_events(self) -> None:
         while True:
@@ -177,7 +198,7 @@ class Hypervisor:
                 connection.domainEventRegister(self._event, None)
             except self.libvirt.libvirtError as error:
                 raise ClusterError(f"libvirt cannot be reached: {error}") from None
-            self._connection, self.findings = connection, settings.findings()
+            self._connection, self._of_settings = connection, settings.findings()
             self.hook.forget()
 
     @_to_look
@@ -320,11 +341,11 @@ class Hypervisor:
             found, machine = [], definition.machine_of(guest.xml)
             for _, kind, label, value, *_ in inventory.references(guest.xml):
                 try:
-                    is_missing = kind in NAMED and value not in present(kind)
+                    is_absent = kind in NAMED and value not in present(kind)
                 except libvirt.libvirtError as error:  # The driver for that kind may not run.
                     found.append(f"libvirt reports: {error}")
                     continue
-                if is_missing or (kind is Kind.FIRMWARE and not os.path.exists(value)):
+                if is_absent or (kind is Kind.FIRMWARE and not os.path.exists(value)):
                     found.append(f"its {label} {value} is missing")
             found += filter(None, [refusal("getDomainCapabilities", *machine.platform) or of_cpu(machine, machine.cpu)])
             return [*dict.fromkeys(found)], "" if found else of_cpu(machine, guest.cpu)
@@ -430,8 +451,10 @@ class Hypervisor:
         libvirt = self.libvirt
         with self._connected() as connection:
             domain = connection.lookupByUUIDString(uuid)
-            for medium, drive in editing.optional_media(domain.XMLDesc(libvirt.VIR_DOMAIN_XML_INACTIVE)).items():
-                if medium.format == "volume" or not os.path.exists(medium.value):
+            xml = domain.XMLDesc(libvirt.VIR_DOMAIN_XML_INACTIVE)
+            missing = [*_missing_media(xml)]
+            for medium, drive in editing.optional_media(xml).items():
+                if medium.format == "volume" or medium in missing:
                     domain.updateDeviceFlags(drive, libvirt.VIR_DOMAIN_AFFECT_CONFIG)
             domain.createWithFlags(libvirt.VIR_DOMAIN_START_FORCE_BOOT * from_disk)
 

@@ -202,6 +202,14 @@ groups:
           summary: A filesystem of cluster {{ $labels.cluster }} is full
           description: "`corral health` on any member has the cause and the next step."
 
+      - alert: CorralGuestHookFails
+        expr: cluster:corral_health_check:max{code="GUEST_HOOK_FAILS"} > 0
+        for: 3m
+        labels: {severity: page}
+        annotations:
+          summary: A restart of libvirt would end all guests of a host of cluster {{ $labels.cluster }}
+          description: "`corral health` on any member has the cause and the next step."
+
       - alert: CorralGuestDown
         expr: cluster:corral_health_check:max{code="GUEST_DOWN"} > 0
         for: 3m
