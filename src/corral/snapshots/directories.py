@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 from corral import ClusterError
 from corral.snapshots import restore_notes, restoring, retention
-from corral.snapshots.draft import FILES_MAX, Draft, Source
+from corral.snapshots.draft import DEPTH_MAX, FILES_MAX, Draft, Source
 from corral.snapshots.manifest import Manifest
 from corral.snapshots.paths import exists, is_dir
 from corral.snapshots.restore_notes import HIDDEN, Outcome
@@ -24,7 +24,6 @@ COMMAND_S: Final = 300
 AFTER_S: Final = 600  # The command of --after begins at the latest so long after that of --before.
 CATCH_UP_S: Final = 1
 POLL_S: Final = 0.005  # A guest may stand still meanwhile.
-DEPTH_MAX: Final = 32  # The path of a file has at most this number of parts. No receiver accepts more.
 OMITTED_MAX: Final = 20  # A manifest names so many entries that it leaves out, and counts the others.
 SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 WHOLE: Final = ("undone", "done")

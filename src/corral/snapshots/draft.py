@@ -30,6 +30,7 @@ from corral.snapshots.subject import (
 )
 
 FILES_MAX: Final = 256  # Each file needs two descriptors until the snapshot is complete.
+DEPTH_MAX: Final = 256  # The path of a file has at most this number of parts. Its removal needs a descriptor for each.
 READS_ORIGINAL: Final = "the clone of {} still reads the original of its backing file, and not the clone of that"
 
 

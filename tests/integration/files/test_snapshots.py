@@ -307,7 +307,7 @@ def test_each_name_is_in_the_snapshot_or_is_refused(images):
     paths = {each.path for each in subject.find("first").items}
     assert paths == {*FILES, ".corral-restore-mine", str((deep / "file").relative_to(images.path()))}
     (deep / "d/d").mkdir(parents=True)
-    with pytest.raises(corral.ClusterError, match="more than 32 levels below 'd'"):
+    with pytest.raises(corral.ClusterError, match="more than 256 levels below 'd'"):
         directories.create(subject, "second", None, "", "")
     subject.unlock()
     with pytest.raises(corral.ClusterError, match="is no UTF-8"):

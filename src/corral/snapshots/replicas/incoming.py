@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from corral import ClusterError
 from corral.snapshots import inventory
-from corral.snapshots.draft import FILES_MAX
+from corral.snapshots.draft import DEPTH_MAX, FILES_MAX
 from corral.snapshots.durable import sync_directory, write_durably, write_whole
 from corral.snapshots.manifest import Item, Manifest, encode
 from corral.snapshots.paths import exists
@@ -40,7 +40,6 @@ from corral.snapshots.subject import MANIFEST_MAX, opened
 
 CHECKPOINT_S: Final = 10
 WRITE_BEHIND: Final = 32 << 20
-DEPTH_MAX: Final = 256  # The parts of a path. The removal of a point needs a descriptor for each.
 PATH_MAX: Final = 2047  # The bytes of a path. The rest of the kernel's limit is for the path of the point.
 
 
