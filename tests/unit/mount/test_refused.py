@@ -23,11 +23,11 @@ def test_a_refused_mount_leaves_in_good_order(tmp_path, monkeypatch, opens, has_
 
     monkeypatch.setattr(fusemount, "open_and_mount", refuse)
     native = AsyncMock()
+    native.open.return_value.volume.superblock.uuid = bytes(16)
     native.open.side_effect = None if opens else ClusterError("refused")
     world = SimpleNamespace(has_failed=has_failed, polling=None)
-    cluster = process.InCluster(
-        SimpleNamespace(may_act=lambda: True, identity=SimpleNamespace(knows_fuseblk=True)), "socket", None
-    )
+    identity = SimpleNamespace(knows_fuseblk=True, cluster_uuid=bytes(16))
+    cluster = process.InCluster(SimpleNamespace(may_act=lambda: True, identity=identity), "socket", None)
     options = MountOptions(read_only=True)
     with pytest.raises(ClusterError, match="refused"):
         asyncio.run(

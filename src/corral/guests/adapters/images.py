@@ -212,7 +212,7 @@ def look_suspicious(recorded: Iterable[Definition], in_use: Collection[str], ear
         return False
 
     def lists_all_files(definition: Definition) -> bool:
-        """An earlier version may have overlooked a file, so the first look at a disk reads its headers."""
+        """Version 0.5.0 may have overlooked a file, so the first look at a disk reads its headers."""
         is_checked = definition.disks and earlier.keys() >= {*definition.disks.values()}
         if is_checked or definition.obstacle or not definition.datastores:
             return True

@@ -142,19 +142,17 @@ class GuestSnapshots:
             sources = await work.sources(guest.definition)
             await work.in_thread(work.subject.lock)({each.datastore for each in sources})
             if not guest.runners:
-                return await self.of_stopped(work, guest, sources, name, rule, series)
+                return await self._of_stopped(work, guest, sources, name, rule, series)
             async with work.draft(guest, sources, name, rule, series) as draft:
                 consistency, remark = await self._finish_running(work, draft, guest.definition, sources)
                 return await self._commit(work, draft, guest, consistency) + remark
 
-    async def of_stopped(
+    async def _of_stopped(
         self, work: Work, guest: Guest, sources: list[Source], name: str, rule: retention.Rule | None, series: str = ""
     ) -> list[str]:
         async with work.draft(guest, sources, name, rule, series) as draft:
             await work.in_thread(draft.finish)(sources)
-            if (
-                not guest.restoring and await self._service.record(guest.uuid) != guest
-            ):  # Each start changes the record.
+            if await self._service.record(guest.uuid) != guest:  # Each start changes the record.
                 raise Busy("it was started or changed during the snapshot; try again")
             consistency: Consistency = "crash" if guest.definition.is_saved or guest.end else "off"
             return await self._commit(work, draft, guest, consistency)
@@ -166,9 +164,8 @@ class GuestSnapshots:
             made, is_unchanged = (int(draft.time), draft.name), now == guest and not guest.runners
             return replace(now, snapshots=(*now.snapshots, made)[-SHOWN:], captured_at=made[0] * is_unchanged)
 
-        if not guest.restoring:  # The state that a restore discards is not sent.
-            with suppress(ClusterError, OSError):  # The snapshot exists in any case.
-                await self._service.change(guest.uuid, noted)
+        with suppress(ClusterError, OSError):  # The snapshot exists in any case.
+            await self._service.change(guest.uuid, noted)
         return lines
 
     async def _finish_running(
