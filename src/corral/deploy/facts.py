@@ -133,7 +133,7 @@ def _own_lines(facts: Facts, device: str, mountpoint: str) -> Iterator[str]:
 
 
 def _names_lun(facts: Facts, source: str) -> bool:
-    """Returns whether the source of a `Use` names the disk or a part of it."""
+    """Returns whether the device in a setting of the host is the LUN, a partition of it, or its volume group."""
     disk = facts.disk or Sample()
     if source.startswith(probe.VOLUME_GROUP):
         return source in disk.names

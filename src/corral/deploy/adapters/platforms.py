@@ -227,7 +227,7 @@ def loading_plugin() -> str:
 
 
 def _storage_name(proxmox: Proxmox, datastore: DatastoreConfig) -> str:
-    """Returns the name of the datastore's storage, or "". Raises ClusterError if storage.cfg cannot be read."""
+    """Returns the name of a datastore in storage.cfg, or "". Raises ClusterError if that file cannot be read."""
     refuse(proxmox.storage_cfg.problems(STORAGE_CFG))
     return storage.name if (storage := proxmox.storage_of(datastore)) else ""
 

@@ -107,7 +107,7 @@ class Machine:
         return firewall.closed_at_new_node(self._shell, config, member, node, new)
 
     def added_packages(self) -> tuple[str, ...]:
-        """Returns the arguments of `--with` that its installation has got."""
+        """Returns the packages that `--with` has added to the tree on this machine."""
         file = shlex.quote(f"{self._prefix}/{MANIFEST}")
         text = last_line(self._run(f"printf '\\n:'; [ ! -e {file} ] || tr -d '\\n' < {file}"))[1:]
         return decode_manifest(text.encode(), f"{self.name}: {file}").packages if text else ()

@@ -55,9 +55,9 @@ def libraries_in(prefix: Path) -> list[Path]:
 
 
 def keep_paths(old: Path, new: Path) -> None:
-    """Gives the installation `new` the paths on which the running processes of `old` rely. They start the new version
-    by their own name of the interpreter. With another version of Python, they also import their own modules, and
-    libvirt runs their hook."""
+    """Adds the paths to the installation `new` that the running processes of `old` still use. These processes start the
+    new version with their own name for the interpreter. If the version of Python changes, they also import further
+    modules from their own library, and libvirt runs the hook there."""
     for each in paths_in(old / "bin", "python"):
         if not os.path.lexists(alias := new / "bin" / each.name) and "-" not in each.name:
             alias.symlink_to("python3")

@@ -1,4 +1,4 @@
-"""The checks of all machines before an upgrade changes the first one."""
+"""Checks that every machine can be upgraded, before the upgrade changes the first one."""
 
 from collections.abc import Iterator, Sequence
 from functools import cache
