@@ -155,10 +155,12 @@ def _vacate(subject: Subject, former: Manifest, items: Sequence[Item]) -> list[t
     cannot leave a quota. It stays until its clone replaces it, and another name must then keep its last changes."""
     found, names = list[tuple[Item, Path]](), Counter[int]()
     for item in items:
+        if lexists(file := _path(subject, former, item)):  # It has left earlier, and its directory may be gone.
+            found.append((item, file))
+            continue
         with suppress(FileNotFoundError), subject.pinned(item.path) as place:  # A program may have renamed it.
             try:
-                if not lexists(file := _path(subject, former, item)):
-                    _take(place, file)
+                _take(place, file)
             except OSError as error:
                 if error.errno != errno.EXDEV:
                     raise
@@ -166,8 +168,8 @@ def _vacate(subject: Subject, former: Manifest, items: Sequence[Item]) -> list[t
                 names[status.st_ino] += 1
                 if names[status.st_ino] == status.st_nlink:
                     raise ClusterError(
-                        f"{place} cannot leave the quota of its directory; if it has several names, remove all but "
-                        "one, and otherwise try again"
+                        f"{place} cannot leave the quota or the bind mount of its directory; remove its other names, "
+                        "or that mount, or give up its present content with --discard"
                     ) from None
             found.append((item, file))
     return found

@@ -64,6 +64,8 @@ class _Directory(Procedure):
     @override
     def describe(self, name: str, plan: Plan, restore_id: str, *, is_cramped: bool) -> Manifest | None:
         """If no snapshot can have the whole directory, it gets only the replaced files, because the others stay."""
+        if not plan.replaced:
+            return None
         subject, ((datastore, mountpoint),) = self.subject, self.subject.mounts.items()
 
         def of(paths: Collection[str], omitted: Sequence[str]) -> Manifest | None:
@@ -171,16 +173,26 @@ def _end_earlier(directory: _Directory, earlier: Progress, plan: Plan, asked: Co
     """Ends an interrupted restore before another one. A guest may have run since, so this never renames a clone over a
     file. It gives that restore up instead, and the new one keeps the mixed files."""
     subject, (phase, note) = directory.subject, earlier
+    others = {*(note.paths if note else ())} - {*plan.places}  # The operator has not given these paths up.
+    if others and isinstance(note, Exchange) and is_dir(subject.original()) and _is_of_other_directory(subject, note):
+        raise ClusterError(
+            f"an interrupted restore of an earlier directory with this path would bring {min(others)} back; repeat "
+            f"that restore of {note.snapshot} without --disk"
+        )
     if note and (isinstance(note, Exchange) or phase in (Phase.CLONING, Phase.REPLACED)):
         with suppress(restore_notes.Unfinishable):
-            is_done = directory.settle(note.paths, displaces=True)
+            is_done = directory.settle(note.paths, displaces=not others)
             ended = f"the interrupted restore of {note.snapshot} is {'completed' if is_done else 'undone'}"
             return [*restoring.about_safety(subject, note.id), ended]
-    if note and asked and (others := {*note.paths} - {*plan.places}):
+    if asked and others:
         raise ClusterError(f"an interrupted restore may have replaced {min(others)} too; restore without --disk")
     restore_notes.mix(subject, plan.places if note else ())
     restoring.forget(subject)
     return []
+
+
+def _is_of_other_directory(subject: Subject, note: Exchange) -> bool:
+    return note.former.generation != subject.generation()
 
 
 def resume(subject: Subject, require_unused: Callable[[Sequence[Path]], None], tell: Callable[[str], object]) -> None:
@@ -196,9 +208,7 @@ def resume(subject: Subject, require_unused: Callable[[Sequence[Path]], None], t
         if note is None or restore_notes.is_mixed(subject):
             return
         tell(f"the restore of the snapshot {note.snapshot} was interrupted, so this command first ends it")
-        if not is_dir(subject.original()) or (
-            isinstance(note, Exchange) and note.former.generation != subject.generation()
-        ):
+        if not is_dir(subject.original()) or (isinstance(note, Exchange) and _is_of_other_directory(subject, note)):
             raise ClusterError("its directory was removed since")
         if NEXT[phase].late is Next.COMPARE:
             _require_saved(subject, note, directory.check)

@@ -77,7 +77,7 @@ class Procedure(ABC):
             cause = str(error)
         await in_thread(restoring.withdraw)(subject, displaces=True)
         if not plan.replaced:
-            step = "" if plan.discards else room.NO_SAFETY
+            step = room.NO_SAFETY if definition and not plan.discards else ""
             raise ClusterError(f"there is no room for the restore: {cause}. Free space{step}")
         await in_thread(room.require_fit)(subject, manifest, plan.places)
         await check()

@@ -768,6 +768,41 @@ def test_a_repetition_completes_a_restore_whose_files_cannot_return(images, cram
     assert content_of(cramped, cramped.listing().snapshots[1]) == {b"2"}
 
 
+def test_a_file_that_has_left_is_kept_although_its_directory_is_removed(images, cramped, monkeypatch):
+    leave_for_good(images, cramped, monkeypatch)
+    cramped.unlock()
+    shutil.rmtree(images.path() / "below")
+    monkeypatch.setattr(aside, "rename_exclusively", partial(refuse_return, aside.rename_exclusively))
+    directory_restore.resume(cramped, lambda _: None, print)
+    assert {each.path for each in cramped.listing().snapshots[1].items} == {*FILES}, "SNAP-9"
+
+
+def refuse_return(rename, old, new):
+    if aside.PREFIX in os.fspath(old):
+        raise OSError(errno.EDQUOT, "Disk quota exceeded")
+    rename(old, new)
+
+
+@pytest.mark.parametrize("is_new", [False, True])
+def test_the_restore_of_one_disk_displaces_no_other_file_for_an_earlier_restore(images, cramped, monkeypatch, is_new):
+    leave_for_good(images, cramped, monkeypatch)
+    limit(images, "9M")
+    if is_new:
+        shutil.rmtree(images.path())
+        (images.path() / "below").mkdir(parents=True)
+    images.fill(b"3")
+    with pytest.raises(corral.ClusterError, match="an earlier directory" if is_new else "another program has made"):
+        directory_restore.restore(cramped, "first", lambda _: None, ["small"])
+    assert images.bytes() == {"3"}, "SNAP-3"
+
+
+def test_a_deleted_file_returns_without_a_snapshot_of_the_others(images):
+    images.run("create", "first")
+    (images.path() / "small").unlink()
+    images.run("restore", "first", "--disk", "small")
+    assert (images.bytes(), [*images.listed()]) == ({"1"}, ["first"])
+
+
 def test_no_file_returns_into_another_directory_by_itself(images, cramped, monkeypatch):
     leave_for_good(images, cramped, monkeypatch)
     cramped.unlock()
