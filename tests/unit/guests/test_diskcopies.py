@@ -80,6 +80,16 @@ def test_a_file_with_a_known_purpose_is_no_copy(kept, tmp_path):
 
 
 @needs_qemu
+def test_neither_a_linked_disk_nor_a_point_of_a_replica_is_a_copy(kept, tmp_path):
+    for name in ("web", "db"):
+        (tmp_path / name).symlink_to(image(tmp_path / "images" / name))
+    asyncio.run(kept.replace(OTHER, None, record(OTHER, str(tmp_path / "db"))))
+    image(tmp_path / f"guest-{OTHER}/disk")
+    assert search(kept, guest := record(UUID, str(tmp_path / "web"))) == ""
+    assert image(tmp_path / "images/copy") in search(kept, guest)
+
+
+@needs_qemu
 def test_a_copy_stays_in_doubt_if_only_the_sighting_has_it(kept, tmp_path):
     guest, copy = record(UUID, image(tmp_path / "web")), image(tmp_path / "copy")
     asyncio.run(kept.write_sighting(1, Sighting(time.time() + 60, frozenset([copy]), frozenset())))

@@ -16,13 +16,12 @@ from corral.guests.adapters.movefiles import HIDDEN
 from corral.guests.adapters.qemu import FLOCK
 from corral.guests.pure.records import Guest, Sighting
 from corral.snapshots.definition import Definition, format_of
+from corral.snapshots.paths import exists
 from corral.snapshots.qcow2 import MAGIC, backing_file
 
 HEADER: Final = struct.Struct(">4s20xQ")  # A qcow2 image begins with its magic, and has its virtual size here.
 SECTOR: Final = 512  # QEMU rounds the size of a raw image up to this unit.
-POSSIBLE_COPY: Final = (
-    "the file {} may be a newer copy of its disk {}, as after `virsh blockcopy`; remove it if it is not in use"
-)
+POSSIBLE_COPY: Final = "the file {} may be a newer copy of its disk {}, as after `virsh blockcopy`"
 
 
 def late_copy(guest: Guest, seen: Sighting, mountpoint: str, named: Collection[str]) -> str:
@@ -52,10 +51,23 @@ def _sizes(path: str) -> tuple[int, int]:
         return -(-os.fstat(image.fileno()).st_size // SECTOR), declared // SECTOR if magic == MAGIC else 0
 
 
+def _is_linked(path: str, images: Collection[str]) -> bool:
+    """Finds the links by listing directories, because the lookup of an image takes its lock from its host."""
+    for directory in {*map(os.path.dirname, images)}:
+        with suppress(FileNotFoundError, NotADirectoryError, PermissionError), os.scandir(directory) as entries:
+            links = [each for each in entries if each.path in images and each.is_symlink() and exists(each.path)]
+            if any(os.path.samefile(each, path) for each in links):
+                return True
+    return False
+
+
 def _has_other_purpose(path: str, guest: Guest, named: Collection[str]) -> bool:
-    """Returns whether a file belongs to a move, is an overlay of another guest's image, or is locked on any host."""
+    """Returns whether a file belongs to a move, is an overlay of another guest's image, is a named image behind a link,
+    or is locked on any host."""
     below = os.path.normpath(backing_file(path))
     if os.path.basename(path).startswith(HIDDEN) or (below in named and below not in guest.images):
+        return True
+    if _is_linked(path, guest.images) or _is_linked(path, named):  # The other directories may hang.
         return True
     with open(path, "rb", buffering=0) as image:
         holder = fcntl.fcntl(image, fcntl.F_OFD_GETLK, FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0))

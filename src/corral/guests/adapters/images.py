@@ -5,6 +5,7 @@ the files, and `doubt` and `late_overlay` look for that before a start (GUEST-4)
 """
 
 import os
+import re
 from collections import defaultdict, deque
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
@@ -22,6 +23,7 @@ from corral.snapshots.definition import Definition, Obstacle, first_tie, format_
 from corral.snapshots.inventory import VARSTORE_LABEL, Kind, Reference, Role
 from corral.snapshots.paths import is_dir, is_file, is_missing
 from corral.snapshots.qcow2 import backing_file
+from corral.snapshots.replicas.messages import KEY
 from corral.snapshots.subject import OF_CORRAL
 
 SEARCH_MAX: Final = 2000  # The search for an overlay looks at so many names on each datastore.
@@ -324,7 +326,8 @@ def _without(paths: Iterable[str], others: Iterable[str]) -> Iterator[str]:
 
 
 def _in_changed_directories(top: str, since: float) -> Iterator[str]:
-    """Yields the files in those directories below `top` that have changed since a time, level by level."""
+    """Yields the files in those directories below `top` that have changed since a time, level by level. It leaves
+    out the points of replicas."""
     waiting, left = deque([top]), SEARCH_MAX
     while waiting and left:
         with suppress(OSError):
@@ -334,7 +337,9 @@ def _in_changed_directories(top: str, since: float) -> Iterator[str]:
                 with os.scandir(directory) as entries:
                     found = [each for each in islice(entries, left) if each.name not in OF_CORRAL]
                 left -= len(found)
-                waiting += (each.path for each in found if each.is_dir(follow_symlinks=False))
+                waiting += (
+                    it.path for it in found if it.is_dir(follow_symlinks=False) and not re.fullmatch(KEY, it.name)
+                )
                 yield from (each.path for each in found if has_changed and each.is_file(follow_symlinks=False))
 
 
