@@ -11,6 +11,7 @@ from corral.guests.serving.snapshots import Work
 from corral.snapshots.draft import Source
 from corral.snapshots.manifest import Owner, encode
 from tests.support.guests.replicas import Site, rewrite
+from tests.unit.guests.domains import xml_with
 
 # Each change gets the directory of the guest and the list of its files, and has the result of the comparison.
 CHANGES = {
@@ -21,6 +22,7 @@ CHANGES = {
     "a missing image": (lambda top, _: (top / "disk").unlink(), False),
     "a further file": (lambda _, sources: sources.append(Source("data/nvram", "data")), False),
     "another guest starts from the template": (lambda top, _: (top / "template").chmod(0o444), True),
+    "another guest writes a shared disk": (lambda top, _: (top / "shared").write_bytes(b"new"), True),
     "a deleted snapshot": (lambda top, _: next(top.glob(".snapshots/*/*.manifest")).unlink(), False),
 }
 
@@ -28,14 +30,18 @@ CHANGES = {
 @pytest.fixture
 def guest(tmp_path, monkeypatch):
     site, sources = Site(tmp_path, monkeypatch), [Source("data/disk", "data"), Source("data/template", "data", False)]
-    for name in ("disk", "template", "nvram"):
+    sources.append(Source("data/shared", "data"))
+    for name in ("disk", "template", "nvram", "shared"):
         (tmp_path / name).write_bytes(b"old")
     items = (it.item(Owner(0, 0, 0), 3, site.subject.original(it.path).stat().st_mtime_ns) for it in sources)
     manifest = replace(site.snapshot({"a": b""}), items=tuple(items))
     site.subject.manifests()[manifest.id].write_bytes(encode(manifest))
     time.sleep(0.02)  # The clock of files is coarse.
-    work = SimpleNamespace(subject=site.subject, files=SimpleNamespace(sources=lambda _: sources))
-    record = SimpleNamespace(captured_at=int(manifest.time), definition=None)
+    work = SimpleNamespace(
+        subject=site.subject, files=SimpleNamespace(sources=lambda _: sources, item_path=lambda it: it[1:])
+    )
+    xml = xml_with("<disk type='file'><source file='/data/shared'/><target dev='vdb'/><shareable/></disk>")
+    record = SimpleNamespace(captured_at=int(manifest.time), definition=SimpleNamespace(xml=xml))
     return SimpleNamespace(
         sources=sources, time=manifest.time, is_unchanged=lambda now: Work.is_unchanged(work, record, now)
     )

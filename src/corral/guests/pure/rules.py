@@ -266,7 +266,7 @@ def is_spared(guest: Guest, now: float) -> bool:
 def may_prune(guest: Guest, owed: int, now: float) -> bool:
     """Returns whether a schedule may delete snapshots, of which `owed` have expired. An operator who looks for a good
     snapshot stops the guest, and then restores and starts one after the other."""
-    return bool(guest.runners) and (not is_spared(guest, now) or owed >= SPARED_MAX)
+    return owed >= SPARED_MAX or (bool(guest.runners) and not is_spared(guest, now))
 
 
 def sending_host(guest: Guest, hosts: Iterable[Host]) -> int:

@@ -23,9 +23,10 @@ from corral.guests.pure.activities import OCCUPIED, PAUSES, STANDSTILLS, WORKING
 from corral.guests.pure.records import NO_SNAPSHOT, PAUSED, UNRESTORED, Guest, Wanted
 from corral.guests.serving.chores import LOOK_S, Chores, catching_bugs
 from corral.guests.serving.service import Service
-from corral.snapshots import retention
+from corral.snapshots import inventory, retention
 from corral.snapshots.definition import Definition
 from corral.snapshots.draft import Draft, Source
+from corral.snapshots.inventory import Kind, Role
 from corral.snapshots.manifest import Consistency
 from corral.snapshots.subject import GUEST, Subject
 
@@ -65,16 +66,21 @@ class Work:
         """Returns whether the files of a stopped guest are still those of the snapshot of `captured_at`. This blocks.
 
         A program can set the modification time back, so the change time counts too, unless it lies in the future. That
-        of a file which the guest only reads does not count, because libvirt changes it at the start of other guests."""
+        of a file which the guest only reads does not count, because libvirt changes it at the start of other guests.
+        A disk that other guests may write does not count at all."""
         found = [each for each in self.subject.listing().snapshots if int(each.time) == guest.captured_at]
         if not found:
             return False
         last = found[-1]
+        disks = (each for each in inventory.files(guest.definition.xml) if each.kind is Kind.DISK)
+        shared = {self.files.item_path(each.value) for each in disks if each.role in (Role.SHARED, Role.READ)}
+        items = [each for each in last.items if each.path not in shared]
         with suppress(FileNotFoundError):
-            files = {it.path: self.subject.original(it.path).lstat() for it in self.files.sources(guest.definition)}
+            paths = {each.path for each in self.files.sources(guest.definition)} - shared
+            files = {path: self.subject.original(path).lstat() for path in paths}
             present = {path: (status.st_size, status.st_mtime_ns) for path, status in files.items()}
-            return present == {it.path: (it.size, it.mtime_ns) for it in last.items} and not any(
-                last.time < files[it.path].st_ctime <= now for it in last.items if it.is_written
+            return present == {it.path: (it.size, it.mtime_ns) for it in items} and not any(
+                last.time < files[it.path].st_ctime <= now for it in items if it.is_written
             )
         return False
 
