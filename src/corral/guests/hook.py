@@ -117,7 +117,7 @@ def _refusal_without_service(uuid: str, is_listed: bool) -> str:
     for mount in corral_mounts():
         try:
             os.lstat(f"{mount}/{DIRECTORY}/{uuid}")
-        except FileNotFoundError:
+        except (FileNotFoundError, NotADirectoryError, PermissionError):  # Only another user's mount refuses root.
             continue
         except OSError as error:
             return f"the guest may be protected, because {mount} cannot be read ({error.strerror}), and {cause}"

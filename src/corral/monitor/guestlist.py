@@ -95,7 +95,8 @@ def _age(snapshot: Snapshot, node: NodeId, at: float) -> Age:
 def _gaps(snapshot: Snapshot, seen: Overview) -> Iterator[tuple[NodeId, Gap]]:
     """Yields each node that may have guests, and that cannot tell their states."""
     census, statuses = unreported_in(snapshot), snapshot.statuses(NAME)
-    for node in without_service(snapshot, seen, census):
+    with_unprotected = {node for node in snapshot.known if last_unprotected(snapshot, node).states}
+    for node in without_service(snapshot, seen, census) | (with_unprotected - seen.hosts.keys()):
         last = unpack(statuses[node].data) if node in statuses else None
         yield node, Gap("the service corral-guests does not report there", _age(snapshot, node, last.at if last else 0))
     for node, status in seen.hosts.items():

@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import nullcontext, suppress
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -245,6 +246,24 @@ def test_a_host_without_paths_names_its_guests_and_refuses_their_migration(verb,
             assert "does not answer" in host.service.me.problem
         await asyncio.sleep(10)
         assert (world.shown()["g"].state, world.records["g"].destination) == ("running", 0)
+
+    faults.play(story)
+
+
+async def drain(host):
+    while (await host.request("drain")).lines:
+        pass
+
+
+def test_a_guest_whose_datastore_hangs_does_not_stop_the_drain_of_the_others():
+    async def story(world):
+        host, second = world.hosts[1], "<disk type='file'><source file='/isos/second'/><target dev='vdc'/></disk>"
+        await world.add_guest("hangs", 1, priority=90, devices=second)
+        await world.add_guest("moves", 1)
+        host.service.local._find_hanging = AsyncMock(return_value=frozenset(["isos"]))
+        with pytest.raises(ClusterError, match="hangs cannot migrate: the LUN of the datastore isos"):
+            await drain(host)
+        assert (host in world.with_qemu("hangs"), host in world.with_qemu("moves")) == (True, False)
 
     faults.play(story)
 

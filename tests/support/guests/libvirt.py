@@ -473,7 +473,7 @@ class Hypervisor:
     async def undefine(self, uuid, seen):
         await self._call("undefine", uuid, seen)
 
-    async def start(self, uuid, *, from_disk):
+    async def start(self, uuid, *, from_disk, skips_failing_media):
         await self._call("start", uuid)
 
     async def resume(self, uuid):

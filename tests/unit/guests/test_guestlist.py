@@ -66,6 +66,11 @@ FAILED = cluster({1: host(1, absences=(Absence(2, 1, stopped=False, since=NOW - 
             "corral-guests does not report",
         ),
         (
+            cluster({2: state_of(2)}),  # Its service has ended, as on a patch day.
+            [KNOWN[0], ("web", "unknown", None), ("desk", "unknown", None)],
+            "corral-guests does not report",
+        ),
+        (
             cluster({2: host(2, unprotected=None, libvirt_at=NOW - 20)}),
             [KNOWN[0], ("web", "unknown", 20), ("desk", "unknown", 20)],
             "libvirt does not answer",

@@ -166,7 +166,8 @@ def test_datastores_are_found_through_links_and_pools_and_read_once(libvirt, hos
 
 
 @pytest.mark.parametrize("policy", ["", "startupPolicy='optional'"])
-def test_only_a_missing_medium_is_left_out_of_a_start(libvirt, host, tmp_path, policy):
+@pytest.mark.parametrize("is_late", [False, True])
+def test_only_a_missing_medium_is_left_out_of_the_first_starts(libvirt, host, tmp_path, policy, is_late):
     """libvirt leaves an optional medium out after any error."""
     source = f"<source file='{tmp_path}/cd' {policy}/><target dev='sda'/>"
     domain, libvirt.VIR_DOMAIN_START_FORCE_BOOT = in_state(libvirt, (5, 0)), 8
@@ -175,8 +176,9 @@ def test_only_a_missing_medium_is_left_out_of_a_start(libvirt, host, tmp_path, p
     with pytest.raises(ClusterError, match="cd cannot be read: Too many levels"):
         asyncio.run(host.start(UUID, from_disk=False))
     assert not domain.method_calls
-    (tmp_path / "cd").unlink()
-    asyncio.run(host.start(UUID, from_disk=False))
+    if not is_late:
+        (tmp_path / "cd").unlink()
+    asyncio.run(host.start(UUID, from_disk=False, skips_failing_media=is_late))
     assert (domain.updateDeviceFlags.called, domain.createWithFlags.called) == (not policy, True)
 
 

@@ -176,6 +176,7 @@ class HookWatch:
         """Raises ClusterError unless libvirt runs the hook, and the hook can connect to the service. `start_test` tries
         to start the guest TEST_NAME, and returns the error of libvirt, or ""."""
         if not exists(HOOK):
+            self._blocks_all = False
             raise ClusterError(_content(REMOVED) or f"its hook {HOOK} is missing; restart the service corral-guests")
         if self._tested != (stamp := _stamp()) or time.monotonic() >= self._retry_at:
             self._judge(start_test())

@@ -78,9 +78,10 @@ def _stamp(path: Path | str) -> tuple[int, int] | None:
     return status.st_ino, status.st_mtime_ns
 
 
-def _missing_media(xml: str) -> Iterator[Reference]:
-    """Yields the CDs and floppies that do not exist. Raises ClusterError if a lookup fails otherwise, because libvirt
-    would take any error of an optional medium for its absence. Only QEMU may be allowed to see a file on NFS."""
+def _missing_media(xml: str, *, with_failing: bool) -> Iterator[Reference]:
+    """Yields the CDs and floppies that do not exist, and `with_failing` also those whose lookup fails otherwise.
+    Without that, it raises ClusterError for these, because libvirt would take any error of an optional medium for its
+    absence. Only QEMU may be allowed to see a file on NFS."""
     for medium in (each for each in inventory.references(xml) if each.role is Role.MEDIUM):
         try:
             if medium.value.startswith("/") and is_missing(medium.value):
@@ -88,10 +89,12 @@ def _missing_media(xml: str) -> Iterator[Reference]:
         except PermissionError:
             continue
         except OSError as error:
-            raise ClusterError(
-                f"its medium {medium.value} cannot be read: {error.strerror}; repair that, or eject the medium with "
-                "`virsh change-media --eject --config`"
-            ) from None
+            if not with_failing:
+                raise ClusterError(
+                    f"its medium {medium.value} cannot be read: {error.strerror}; repair that, or eject the medium "
+                    "with `virsh change-media --eject --config`"
+                ) from None
+            yield medium
 
 
 @final
@@ -445,14 +448,14 @@ class Hypervisor:
                 each.delete(libvirt.VIR_DOMAIN_SNAPSHOT_DELETE_METADATA_ONLY)
 
     @_to_act
-    def start(self, uuid: str, *, from_disk: bool) -> None:
+    def start(self, uuid: str, *, from_disk: bool, skips_failing_media: bool = False) -> None:
         """Starts a defined guest, and leaves a drive empty whose medium is missing. With `from_disk`, libvirt discards
         the saved memory of the guest."""
         libvirt = self.libvirt
         with self._connected() as connection:
             domain = connection.lookupByUUIDString(uuid)
             xml = domain.XMLDesc(libvirt.VIR_DOMAIN_XML_INACTIVE)
-            missing = [*_missing_media(xml)]
+            missing = [*_missing_media(xml, with_failing=skips_failing_media)]
             for medium, drive in editing.optional_media(xml).items():
                 if medium.format == "volume" or medium in missing:
                     domain.updateDeviceFlags(drive, libvirt.VIR_DOMAIN_AFFECT_CONFIG)

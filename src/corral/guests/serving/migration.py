@@ -286,7 +286,7 @@ class Mover:
             if not await service.settled(guest.uuid, lambda it: own not in it.runners, seconds):
                 raise ClusterError("its start on this host does not end")
             return f"the guest {guest.name} was just arriving, or starting"
-        except ClusterError as error:
+        except (ClusterError, OSError) as error:
             self._stuck[guest.uuid] = f"the guest {guest.name} cannot migrate: {error}"
             return self._stuck[guest.uuid]
 

@@ -44,6 +44,7 @@ from corral.snapshots.replicas.results import TEXT_MAX
 
 IDLE_S: Final = 30  # The engine takes a step after this time, or after BUSY_S while a start is pending.
 BUSY_S: Final = 1
+MEDIA_ATTEMPTS: Final = 3  # After this number of failed starts, a CD that gives an error is left out.
 STAMP_S: Final = 0.5
 STATE_S: Final = 5
 SETTLE_S: Final = 30
@@ -456,7 +457,8 @@ class Service:
                 await self.change(guest.uuid, rules.lacking_snapshots)
             if guest.home != me or guest.uuid not in domains:
                 await self.recorder.install(guest, domains)
-            await self.hypervisor.start(guest.uuid, from_disk=guest.home != me)
+            is_late = guest.end is End.FAILED and len(guest.attempts) > MEDIA_ATTEMPTS
+            await self.hypervisor.start(guest.uuid, from_disk=guest.home != me, skips_failing_media=is_late)
         except (corral.ClusterError, OSError) as error:
             reason = f"it has failed to start on {self.label(me)}: {error}"[:TEXT_MAX]
             log.error("the guest %r does not run: %r", guest.name, reason)
