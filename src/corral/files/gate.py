@@ -74,11 +74,14 @@ class Gate:
 
     async def guarded[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Runs one request, and returns its result once the lease allows it."""
+        has_begun = False
         try:
             async with self.request():
+                has_begun = True
                 return await work
         finally:
-            work.close()  # only needed if the call was refused before it began
+            if not has_begun:  # A compiled coroutine with a closure cannot be closed after its end.
+                work.close()
 
     async def _wait(self) -> None:
         while not self._may_act():

@@ -222,8 +222,10 @@ class Files:
     async def guarded[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Returns the result once the lease allows it."""
         try:
-            return await (await self._source()).gate.guarded(work)
-        finally:
-            work.close()  # only needed if the call was refused before it began
+            gate = (await self._source()).gate
+        except BaseException:
+            work.close()
+            raise
+        return await gate.guarded(work)
 
     told = guarded  # the released name
