@@ -252,7 +252,10 @@ PLANTS = (
         "a_forced_start_forgets_a_tie", "GUEST-4", Requests, "_start", "guest.is_pinned", "False",
         ties.a_tie_hides_no_doubt,
     ),
-    Plant("a_guest_goes_on_before_its_record", "MOVE-1", Move, "_release", "intent.is_recorded(guest, copy)", "True"),
+    Plant(
+        "a_guest_goes_on_before_its_record", "MOVE-1", Move, "_release", "intent.is_recorded(guest, copy)", "True",
+        first_seed=1,
+    ),
     Plant("a_guest_pivots_without_a_pause", "MOVE-1", Move, "_mirror_disks", "pauses=resumes", "pauses=False"),
     Plant("each_move_removes_the_old_images", "MOVE-2", intent, "decided", "file.new if has_old else ", ""),
     Plant(
