@@ -62,8 +62,8 @@ numbers = count()
 
 @pytest.fixture(scope="module")
 def mounted(tmp_path_factory):
-    """At the end, fsck must find nothing."""
-    found = Mounted(tmp_path_factory.mktemp("cluster") / "c", nodes=2, detect=5)
+    """The snapshots of all tests stay on its disk. At the end, fsck must find nothing."""
+    found = Mounted(tmp_path_factory.mktemp("cluster") / "c", nodes=2, size=384 * MIB, detect=5)
     try:
         found.restore()
         yield found
