@@ -588,15 +588,15 @@ async def the_guests_of_a_shared_disk_wait_for_the_repetition_of_its_restore(wor
 
 
 async def the_protection_ends_only_during_a_restore_that_is_stuck(world):
-    await _restore_and_fail(world, LEFT, lambda: world.aside)
-    with pytest.raises(ClusterError, match="being restored"):
-        await world.hosts[2].request("unprotect", "g")
     with mock.patch.object(restoring, "turn_back", side_effect=ClusterError("restore a snapshot again")):
+        await _restore_and_fail(world, LEFT, lambda: world.aside)
+        with pytest.raises(ClusterError, match="being restored"):
+            await world.hosts[2].request("unprotect", "g")
         await asyncio.sleep(120)
-    with mock.patch.object(Subject, "lock", side_effect=Busy("another host makes its attempt")):
-        await asyncio.sleep(20)
-        assert _is_reported(world), "SNAP-2"
-        assert "has not ended" in " ".join((await world.hosts[2].request("unprotect", "g")).lines)
+        with mock.patch.object(Subject, "lock", side_effect=Busy("another host makes its attempt")):
+            await asyncio.sleep(20)
+            assert _is_reported(world), "SNAP-2"
+            assert "has not ended" in " ".join((await world.hosts[2].request("unprotect", "g")).lines)
 
 
 async def a_restore_takes_no_tie_to_another_host(world):
