@@ -215,13 +215,9 @@ COMPILED = (
     "corral/wire/codec.py",
 )
 
-# These are the only modules in C: the system calls of the direct loop, and the direct threads. A mount works without
-# them. They are optional, because they also need the headers of Linux 4.14 or newer.
-DIRECT = "src/corral/fuse/direct"
-IN_C = [
-    Extension(f"corral.fuse.direct.{name}", [f"{DIRECT}/{name}.c"], optional=True)
-    for name in ("_transfers", "_threads")
-]
+# The direct threads are the only module in C. A mount works without them. They are optional, because they also need the
+# headers of Linux 4.14 or newer.
+IN_C = Extension("corral.fuse.direct._threads", ["src/corral/fuse/direct/_threads.c"], optional=True)
 
 # mypyc checks types before it compiles. The compiled modules import msgspec alone; no other library is needed for that.
 COMPILER = ["mypy>=2.5", "msgspec>=0.23"]
@@ -246,10 +242,10 @@ def get_requires_for_build_wheel(config_settings: Any = None) -> list[str]:
 def extensions(arguments: list[str]) -> list[Extension]:
     """Returns the modules that `setup.py` compiles for these arguments."""
     if "editable_wheel" in arguments:
-        for earlier in Path(DIRECT).glob("_*.so"):
+        for earlier in Path(IN_C.sources[0]).parent.glob("_*.so"):
             earlier.unlink()  # It would stay in use if this build made none.
-        return IN_C if may_compile() else []
-    return [*compiled("src"), *IN_C] if "bdist_wheel" in arguments and may_compile() else []
+        return [IN_C] if may_compile() else []
+    return [*compiled("src"), IN_C] if "bdist_wheel" in arguments and may_compile() else []
 
 
 def manual(arguments: list[str]) -> list[tuple[str, list[str]]]:

@@ -31,8 +31,7 @@ def main() -> None:
         raise SystemExit("the engines cannot be compiled here: see the line above")
     site = builds.installed_wheel()
     environment = os.environ | {"PYTHONPATH": str(site)}
-    said = "import corral.fuse.direct._transfers, corral.fuse.direct._threads; "
-    said += "print(corral.compiled(), corral.__file__)"
+    said = "import corral.fuse.direct._threads; print(corral.compiled(), corral.__file__)"
     found = subprocess.check_output([sys.executable, "-c", said], env=environment, text=True).strip()
     if found != f"True {site}/corral/__init__.py":
         raise SystemExit(f"that is not the compiled wheel: {found}")

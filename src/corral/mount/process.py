@@ -24,7 +24,7 @@ from corral.base.text import encodable, excerpt, printable
 from corral.fuse.coherence.notify import KernelNotifier
 from corral.fuse.coherence.probe import Barriers, probe
 from corral.fuse.direct.loop import DirectLoop
-from corral.fuse.direct.pump import RealPump, ThreadSetup, compiled_threads, fastest_calls
+from corral.fuse.direct.pump import RealPump, ThreadSetup, compiled_threads
 from corral.fuse.kernelusers import confirms_changes, dead_loops, kernel_users
 from corral.fuse.mount import Mount, mount
 from corral.fuse.mounting import Options, abort_and_detach
@@ -360,7 +360,7 @@ def _serve_directly(
     threads = compiled_threads() if options.direct_threads else None
     lease = None if cluster is None else cluster.participant.lease_word
     setup = None if threads is None else ThreadSetup(threads, session.ledger, lease)
-    pump = RealPump(session.device, disk, world.polling, fastest_calls(), setup)
+    pump = RealPump(session.device, disk, world.polling, setup)
     direct = DirectLoop(world, volume.grants, native.filesystem.direct, volume.device, disk, watch, pump, session)
     if watch is not None:
         watch.bypass = direct

@@ -1,4 +1,4 @@
-"""The constants that the modules in C share with Python."""
+"""The constants that the module in C shares with Python."""
 
 import re
 import shutil
@@ -50,16 +50,13 @@ SHARED = [
 ROOM = [
     ("LEAF_MAX", fmt.NODE_ITEMS),
     ("THREADS_SLOTS", loop.THREAD_SLOTS),
-    ("TRANSFERS_SLOTS", loop.SLOTS + loop.THREAD_SLOTS),
 ]
 
 
 @pytest.mark.skipif(shutil.which("cc") is None, reason="there is no C compiler, or no Python.h")
 def test_the_c_has_the_constants_of_python():
-    lines = ["#define _GNU_SOURCE", '#include "server.h"']
-    for module in ("threads", "transfers"):
-        (slots,) = re.findall(r"#define SLOTS_MAX (\d+)", (SOURCES / f"_{module}.c").read_text())
-        lines.append(f"#define {module.upper()}_SLOTS {slots}")
+    (slots,) = re.findall(r"#define SLOTS_MAX (\d+)", (SOURCES / "_threads.c").read_text())
+    lines = ["#define _GNU_SOURCE", '#include "server.h"', f"#define THREADS_SLOTS {slots}"]
     for relation, pairs in (("==", SHARED), (">=", ROOM)):
         lines += [f'_Static_assert(({name}) {relation} {value}ULL, "{name}");' for name, value in pairs]
     command = ["cc", "-fsyntax-only", "-w", f"-I{SOURCES}", "-xc", "-"]

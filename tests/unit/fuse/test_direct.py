@@ -22,7 +22,7 @@ from corral.fuse import replies
 from corral.fuse.device import FuseDevice
 from corral.fuse.direct import loop as direct
 from corral.fuse.direct.pump import RealPump, ThreadSetup
-from corral.fuse.direct.transfers import PAGE, Transfers
+from corral.fuse.direct.transfers import PAGE
 from corral.fuse.restart.ledger import Ledger
 from corral.gfs.cache.grants import Grants
 from corral.gfs.disk.device import Device
@@ -56,7 +56,7 @@ class Rig:
 
     has_left = False
 
-    def __init__(self, disk, calls, threads=None):
+    def __init__(self, disk, threads=None):
         self.kernel, ours = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self.kernel.setblocking(False)
         ours.setblocking(False)
@@ -74,7 +74,7 @@ class Rig:
         ledger = Ledger()
         ledger.close()
         setup = threads and ThreadSetup(threads, ledger, None)
-        self.pump = RealPump(self.fuse, disk, Polling(asyncio.get_running_loop()), calls, setup)
+        self.pump = RealPump(self.fuse, disk, Polling(asyncio.get_running_loop()), setup)
         self.loop = direct.DirectLoop(self.world, grants, self, device, disk, self, self.pump, self)
 
     def may_reply(self):
@@ -167,11 +167,11 @@ class Rig:
 
 
 @asynccontextmanager
-async def rigged(path, calls, *, read_only=False, threads=None):
+async def rigged(path, *, read_only=False, threads=None):
     path.write_bytes(bytes((FIRST + BLOCKS) * BLOCK))
     workers = Workers(asyncio.get_running_loop(), "disk", 1)
     disk = await open_disk(workers, str(path), read_only=read_only)
-    rig = Rig(disk, calls, threads)
+    rig = Rig(disk, threads)
     try:
         if not rig.loop.is_wanted:
             pytest.skip("this kernel or filesystem has no asynchronous direct reads")
@@ -187,9 +187,9 @@ async def rigged(path, calls, *, read_only=False, threads=None):
         rig.kernel.close()
 
 
-def test_a_batch_is_written_to_its_blocks_and_read_back(tmp_path, calls):
+def test_a_batch_is_written_to_its_blocks_and_read_back(tmp_path):
     async def body():
-        async with rigged(tmp_path / "image", calls) as rig:
+        async with rigged(tmp_path / "image") as rig:
             for block in range(1, 11):
                 rig.send(block, block * BLOCK, BLOCK, bytes([block]) * BLOCK)
             rig.receive()
@@ -206,9 +206,9 @@ def test_a_batch_is_written_to_its_blocks_and_read_back(tmp_path, calls):
     assert (tmp_path / "image").read_bytes()[(FIRST + 10) * BLOCK :][:BLOCK] == b"\x0a" * BLOCK
 
 
-def test_other_requests_reach_the_session_unchanged_and_in_order(tmp_path, calls):
+def test_other_requests_reach_the_session_unchanged_and_in_order(tmp_path):
     async def body():
-        async with rigged(tmp_path / "image", calls) as rig:
+        async with rigged(tmp_path / "image") as rig:
             data = os.urandom(BLOCK)
             sent = [
                 rig.send(1, 0, BLOCK, handle=6),
@@ -226,9 +226,9 @@ def test_other_requests_reach_the_session_unchanged_and_in_order(tmp_path, calls
     asyncio.run(body())
 
 
-def test_no_write_begins_without_the_lease_or_during_a_hold(tmp_path, calls):
+def test_no_write_begins_without_the_lease_or_during_a_hold(tmp_path):
     async def body():
-        async with rigged(tmp_path / "image", calls) as rig:
+        async with rigged(tmp_path / "image") as rig:
             sent = []
             for rig.may_write, rig.held in ((False, False), (True, True)):
                 sent.append(rig.send(1, 0, BLOCK, b"x" * BLOCK))
@@ -240,9 +240,9 @@ def test_no_write_begins_without_the_lease_or_during_a_hold(tmp_path, calls):
     assert b"x" not in (tmp_path / "image").read_bytes()
 
 
-def test_a_held_write_and_the_request_that_ends_its_batch_both_reach_the_session(tmp_path, calls):
+def test_a_held_write_and_the_request_that_ends_its_batch_both_reach_the_session(tmp_path):
     async def body():
-        async with rigged(tmp_path / "image", calls) as rig:
+        async with rigged(tmp_path / "image") as rig:
             rig.held = True
             sent = [rig.send(1, 0, BLOCK, b"x" * BLOCK), rig.send(2, 0, BLOCK, b"y" * BLOCK, handle=6)]
             rig.receive()
@@ -251,15 +251,15 @@ def test_a_held_write_and_the_request_that_ends_its_batch_both_reach_the_session
     asyncio.run(body())
 
 
-@caught_by("FUSE-12", lambda tmp_path: test_no_write_begins_without_the_lease_or_during_a_hold(tmp_path, Transfers))
+@caught_by("FUSE-12", lambda tmp_path: test_no_write_begins_without_the_lease_or_during_a_hold(tmp_path))
 def test_plant_the_loop_ignores_a_hold(monkeypatch):
     monkeypatch.setattr(direct.DirectLoop, "_clearance", lambda self, writes: 1)
 
 
 @pytest.mark.parametrize(("name", "value"), [("has_lease", False), ("doubts", 1)])
-def test_no_reply_follows_a_lapse_of_the_lease_or_a_doubt_about_the_cache(tmp_path, calls, name, value):
+def test_no_reply_follows_a_lapse_of_the_lease_or_a_doubt_about_the_cache(tmp_path, name, value):
     async def body():
-        async with rigged(tmp_path / "image", calls) as rig:
+        async with rigged(tmp_path / "image") as rig:
             sent = {rig.send(1, 0, BLOCK), rig.send(2, 0, BLOCK, b"x" * BLOCK)}
             rig.receive()
             setattr(rig, name, value)
@@ -270,9 +270,9 @@ def test_no_reply_follows_a_lapse_of_the_lease_or_a_doubt_about_the_cache(tmp_pa
 
 
 @pytest.mark.interpreted
-def test_a_flush_does_not_count_beside_an_error_of_the_same_batch(tmp_path, calls):
+def test_a_flush_does_not_count_beside_an_error_of_the_same_batch(tmp_path):
     async def body():
-        async with rigged(tmp_path / "image", calls) as rig:
+        async with rigged(tmp_path / "image") as rig:
             rig.falsify(-errno.EIO, 0)
             sent = {rig.send(1, 0, BLOCK), rig.sync(2, p.FSYNC_DATA_ONLY)}
             rig.let_go.set()
@@ -285,11 +285,11 @@ def test_a_flush_does_not_count_beside_an_error_of_the_same_batch(tmp_path, call
 
 @pytest.mark.interpreted
 @pytest.mark.parametrize("cache", [Cache.VOLATILE, Cache.HOST])
-def test_a_flush_by_python_does_not_pass_an_error_that_the_loop_has_not_collected(tmp_path, calls, cache):
+def test_a_flush_by_python_does_not_pass_an_error_that_the_loop_has_not_collected(tmp_path, cache):
     """An array may lose its cache with any error, and an image loses it with a failed flush."""
 
     async def body():
-        async with rigged(tmp_path / "image", calls) as rig:
+        async with rigged(tmp_path / "image") as rig:
             rig.send(1, 0, BLOCK, b"x" * BLOCK)
             rig.receive()
             await rig.drained()
@@ -314,7 +314,7 @@ def test_a_flush_by_python_does_not_pass_an_error_that_the_loop_has_not_collecte
 @pytest.mark.parametrize("has_threads", [False, True])
 def test_no_flush_passes_the_error_of_a_short_read_that_python_has_not_collected(tmp_path, threads_in_c, has_threads):
     async def body():
-        async with rigged(tmp_path / "image", Transfers, threads=threads_in_c if has_threads else None) as rig:
+        async with rigged(tmp_path / "image", threads=threads_in_c if has_threads else None) as rig:
             rig.send(1, 0, BLOCK, b"x" * BLOCK)
             rig.receive()
             await rig.drained()
@@ -347,7 +347,7 @@ def test_no_flush_passes_an_error_that_is_on_its_way_to_the_watch(tmp_path, thre
             select.select([rig.pump._wake], [], [], 60)
 
     async def body():
-        async with rigged(tmp_path / "image", Transfers, threads=threads_in_c if has_threads else None) as rig:
+        async with rigged(tmp_path / "image", threads=threads_in_c if has_threads else None) as rig:
             rig.send(1, 0, BLOCK, b"x" * BLOCK)
             rig.receive()
             await rig.drained()
@@ -371,7 +371,7 @@ def test_no_flush_passes_an_error_that_is_on_its_way_to_the_watch(tmp_path, thre
 @pytest.mark.parametrize("number", [errno.ETIMEDOUT, errno.EAGAIN])
 def test_the_watch_learns_of_the_error_of_a_short_read_whose_repeat_succeeds(tmp_path, number):
     async def body():
-        async with rigged(tmp_path / "image", Transfers) as rig:
+        async with rigged(tmp_path / "image") as rig:
             rig.send(1, 0, BLOCK, b"x" * BLOCK)
             rig.receive()
             await rig.drained()
@@ -385,9 +385,9 @@ def test_the_watch_learns_of_the_error_of_a_short_read_whose_repeat_succeeds(tmp
 
 
 @pytest.mark.interpreted
-def test_a_flush_with_a_final_error_fails_and_is_not_repeated(tmp_path, calls):
+def test_a_flush_with_a_final_error_fails_and_is_not_repeated(tmp_path):
     async def body():
-        async with rigged(tmp_path / "image", calls) as rig:
+        async with rigged(tmp_path / "image") as rig:
             rig.falsify(-errno.ENODATA)
             rig.repeats = False
             rig.sync(1, p.FSYNC_DATA_ONLY)
@@ -401,11 +401,11 @@ def test_a_flush_with_a_final_error_fails_and_is_not_repeated(tmp_path, calls):
 
 @pytest.mark.interpreted
 @pytest.mark.parametrize("refusal", [errno.EAGAIN, errno.EOPNOTSUPP])
-def test_a_thread_submits_what_a_device_does_not_take_without_waiting(tmp_path, calls, monkeypatch, refusal):
+def test_a_thread_submits_what_a_device_does_not_take_without_waiting(tmp_path, monkeypatch, refusal):
     monkeypatch.setattr(RealDisk, "is_device", True)
 
     async def body():
-        async with rigged(tmp_path / "image", calls) as rig:
+        async with rigged(tmp_path / "image") as rig:
             rig.falsify(-refusal)
             for unique in (1, 2):
                 rig.send(unique, 0, BLOCK)
@@ -417,9 +417,9 @@ def test_a_thread_submits_what_a_device_does_not_take_without_waiting(tmp_path, 
     asyncio.run(body())
 
 
-def test_a_failed_write_keeps_its_grant_until_the_watch_lets_it_go(tmp_path, calls):
+def test_a_failed_write_keeps_its_grant_until_the_watch_lets_it_go(tmp_path):
     async def body():
-        async with rigged(tmp_path / "image", calls, read_only=True) as rig:
+        async with rigged(tmp_path / "image", read_only=True) as rig:
             sent = rig.send(1, 0, BLOCK, b"x" * BLOCK)
             rig.receive()
             await asyncio.sleep(0)
@@ -431,9 +431,9 @@ def test_a_failed_write_keeps_its_grant_until_the_watch_lets_it_go(tmp_path, cal
     asyncio.run(body())
 
 
-def test_only_an_fdatasync_without_changed_metadata_is_a_flush_of_the_loop(tmp_path, calls):
+def test_only_an_fdatasync_without_changed_metadata_is_a_flush_of_the_loop(tmp_path):
     async def body():
-        async with rigged(tmp_path / "image", calls) as rig:
+        async with rigged(tmp_path / "image") as rig:
             rig.send(1, 0, BLOCK, b"x" * BLOCK)
             rig.receive()
             await rig.drained()
@@ -450,9 +450,9 @@ def test_only_an_fdatasync_without_changed_metadata_is_a_flush_of_the_loop(tmp_p
 
 
 @pytest.mark.parametrize("is_marked", [True, False])
-def test_a_write_into_unwritten_blocks_is_answered_only_when_they_are_marked(tmp_path, calls, is_marked):
+def test_a_write_into_unwritten_blocks_is_answered_only_when_they_are_marked(tmp_path, is_marked):
     async def body():
-        async with rigged(tmp_path / "image", calls) as rig:
+        async with rigged(tmp_path / "image") as rig:
             rig.is_marked = is_marked
             read = rig.send(1, (BLOCKS - 1) * BLOCK, BLOCK)
             write = rig.send(2, (BLOCKS - 1) * BLOCK, BLOCK, b"x" * BLOCK)
@@ -464,9 +464,9 @@ def test_a_write_into_unwritten_blocks_is_answered_only_when_they_are_marked(tmp
 
 
 @pytest.mark.interpreted
-def test_the_loop_lingers_only_after_a_transfer_and_only_until_the_session_has_work(tmp_path, calls, monkeypatch):
+def test_the_loop_lingers_only_after_a_transfer_and_only_until_the_session_has_work(tmp_path, monkeypatch):
     async def body():
-        async with rigged(tmp_path / "image", calls) as rig:
+        async with rigged(tmp_path / "image") as rig:
             rig.loop._now = lambda: 1
             answers, sent = {}, []
 
@@ -491,14 +491,15 @@ def test_the_loop_lingers_only_after_a_transfer_and_only_until_the_session_has_w
     asyncio.run(body())
 
 
-def test_the_loop_says_why_it_is_off(tmp_path):
+def test_the_loop_says_why_it_is_off(tmp_path, monkeypatch):
     def refuse(*_):
         raise OSError(errno.EAGAIN, os.strerror(errno.EAGAIN))
 
     async def body():
         workers = Workers(asyncio.get_running_loop(), "disk", 1)
         disk = await open_disk(workers, str(tmp_path / "image"))
-        rig = Rig(disk, refuse)
+        monkeypatch.setattr("corral.fuse.direct.transfers.Queue", refuse)
+        rig = Rig(disk)
         assert not rig.loop.is_wanted
         assert ("fs.aio-max-nr" if disk.direct else "O_DIRECT") in rig.loop.off_because
         rig.loop.close()
@@ -519,7 +520,7 @@ def test_the_loop_serves_alone_and_has_the_cause_if_the_threads_cannot_start(tmp
     (threads.start if limit == "tasks" else make).side_effect = OSError(errno.EAGAIN, os.strerror(errno.EAGAIN))
 
     async def body():
-        async with rigged(tmp_path / "image", Transfers, threads=make) as rig:
+        async with rigged(tmp_path / "image", threads=make) as rig:
             for unique in (1, 2):
                 rig.send(unique, 0, BLOCK)
                 rig.receive()
@@ -534,7 +535,7 @@ def test_the_loop_serves_alone_and_has_the_cause_if_the_threads_cannot_start(tmp
 @pytest.mark.interpreted
 def test_shrinking_a_slot_leaves_its_first_bytes_and_its_neighbours_alone(tmp_path):
     async def body():
-        async with rigged(tmp_path / "image", Transfers) as rig:
+        async with rigged(tmp_path / "image") as rig:
             room, kept = rig.pump._room, PAGE + direct.SMALL
             memory = rig.pump._memory[29 * room : 32 * room]
             memory[:] = b"x" * len(memory)
@@ -546,9 +547,9 @@ def test_shrinking_a_slot_leaves_its_first_bytes_and_its_neighbours_alone(tmp_pa
 
 
 @pytest.mark.parametrize("has_room", [True, False])
-def test_the_loop_writes_no_reply_that_could_wait_for_a_mapped_page(tmp_path, calls, has_room):
+def test_the_loop_writes_no_reply_that_could_wait_for_a_mapped_page(tmp_path, has_room):
     async def body():
-        async with rigged(tmp_path / "image", calls) as rig:
+        async with rigged(tmp_path / "image") as rig:
             offered = []
             rig.reply_in_thread = lambda unique, data: offered.append((unique, bytes(data))) or has_room
             for unique, data in ((1, b"x" * BLOCK), (2, b"")):
@@ -562,9 +563,9 @@ def test_the_loop_writes_no_reply_that_could_wait_for_a_mapped_page(tmp_path, ca
 
 
 @pytest.mark.interpreted
-def test_a_child_gets_none_of_the_slots(tmp_path, calls):
+def test_a_child_gets_none_of_the_slots(tmp_path):
     async def body():
-        async with rigged(tmp_path / "image", calls) as rig:
+        async with rigged(tmp_path / "image") as rig:
             start = address_of(memoryview(rig.pump._mapping))
             areas = re.findall(r"^(\w+)-(\w+) .*?^VmFlags:(.*?)$", maps(), re.MULTILINE | re.DOTALL)
             assert [" dc" in flags for low, end, flags in areas if int(low, 16) <= start < int(end, 16)] == [True]
@@ -573,9 +574,9 @@ def test_a_child_gets_none_of_the_slots(tmp_path, calls):
     asyncio.run(body())
 
 
-def test_sectors_go_to_the_disk_until_it_refuses_them(tmp_path, calls):
+def test_sectors_go_to_the_disk_until_it_refuses_them(tmp_path):
     async def body():
-        async with rigged(tmp_path / "image", calls) as rig:
+        async with rigged(tmp_path / "image") as rig:
             rig.send(1, BLOCK + 512, 512, b"s" * 512)
             rig.receive()
             await rig.drained()

@@ -1,4 +1,4 @@
-/* The formats of FUSE and of Linux's asynchronous I/O, which _transfers.c and _threads.c share. */
+/* The formats of FUSE and of Linux's asynchronous I/O, for _threads.c. */
 #include <errno.h>
 #include <fcntl.h>
 #include <linux/aio_abi.h>

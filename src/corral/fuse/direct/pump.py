@@ -29,16 +29,6 @@ HUGE_PAGE: Final = 2 << 20
 _NO_RESERVE: Final = 0x40 if os.uname().machine.startswith(("ppc", "sparc")) else 0x4000
 NO_LEASE: Final = (memoryview(b""), 0)
 
-type MakeCalls = Callable[[memoryview, int, int, int, int, memoryview], Calls]
-
-
-def fastest_calls() -> MakeCalls:
-    """Returns the C form of the system calls, or their Python form if this installation has no compiled modules."""
-    make: MakeCalls = transfers.Transfers
-    with suppress(ModuleNotFoundError):
-        make = import_module("corral.fuse.direct._transfers").Transfers
-    return make
-
 
 class ThreadSetup(NamedTuple):
     """`make` is the class of the direct threads, and `lease` the result of `PageReader.lease_word`."""
@@ -60,21 +50,13 @@ def compiled_threads() -> Callable[..., Threads] | None:
 class RealPump:
     """Implements `direct.Pump` between a connection and a disk."""
 
-    def __init__(
-        self,
-        fuse: FuseDevice,
-        disk: RealDisk,
-        polling: Polling,
-        make_calls: MakeCalls,
-        setup: ThreadSetup | None = None,
-    ) -> None:
+    def __init__(self, fuse: FuseDevice, disk: RealDisk, polling: Polling, setup: ThreadSetup | None = None) -> None:
         self.queue_fd = -1
         self._setup: ThreadSetup | str | None = setup  # A text says why the threads have no memory.
         self._threads: Threads | None = None
         self._fuse: Final = fuse
         self._disk: Final = disk
         self._polling: Final = polling
-        self._make_calls: Final = make_calls
         self._loop: Final = asyncio.get_running_loop()
         self._thread: Final = Workers(self._loop, "aio", 1)
         self._room: Final = PAGE + len(fuse.data)
@@ -96,7 +78,7 @@ class RealPump:
         self._disk_fd, stamps = self._disk.lend(), self._fuse.stamps[STAMP : (1 + SLOTS) * STAMP]
         slots = len(self._memory) // self._room
         try:
-            self._calls = self._make_calls(self._memory, slots, self._fuse.fd, self._disk_fd, self._wake, stamps)
+            self._calls = transfers.Transfers(self._memory, slots, self._fuse.fd, self._disk_fd, self._wake, stamps)
         except OSError as error:
             os.close(self._wake)
             self._disk.take_back()

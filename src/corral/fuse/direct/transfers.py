@@ -1,7 +1,5 @@
 """The system calls of the direct loop: requests from /dev/fuse, their transfers on the disk, and their replies.
 
-This is the reference of _transfers.c, which a compiled wheel uses in its place. Both have the same tests.
-
 The memory is divided equally among the slots. A slot has the 80 bytes before the data at the end of its first page. So
 the data begins on a page, as O_DIRECT requires, and is never copied. The first bytes of a request arrive in the slot's
 stamp of the ledger. The slots behind the last stamp are those of the direct threads.
