@@ -459,6 +459,7 @@ class FuseOperations:
             p.IOCTL_ADD_JOURNALS,
             growing.IOCTL.command,
             freezing.IOCTL.command,
+            cloning.TOGETHER.command,
             parking.IOCTL.command,
             trimming.IOCTL.command,
             trimming.NIGHTLY.command,
@@ -478,6 +479,8 @@ class FuseOperations:
             return replies.ioctl_out(0) + scrubbing.serve(self.filesystem, node, handle, request)
         if command == parking.IOCTL.command:
             return replies.ioctl_out(0) + await parking.serve(self.filesystem, request)
+        if command == cloning.TOGETHER.command:
+            return replies.ioctl_out(0) + await cloning.serve_together(self.filesystem, request)
         if command == zeros.COMMAND:
             zeros.serve(self.filesystem, handle)
             return replies.ioctl_out(0)

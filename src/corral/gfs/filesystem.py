@@ -19,6 +19,7 @@ Which part does what:
     content      write, truncate, seek; its parts are `reading`, `freeing`, `thin` (unwritten extents), `sharing`
                  and `releases` (of parked extents)
     clones       makes files share blocks
+    moments      clones the files of some directories at one moment
     differences  compares the extents of two files
     direct       reads and writes with O_DIRECT, under the grants of `volume`
     files        open, close, attributes, fsync
@@ -84,6 +85,7 @@ from corral.gfs.ops.glimpses import Glimpses
 from corral.gfs.ops.handles import Handles
 from corral.gfs.ops.kernel.promises import Promises
 from corral.gfs.ops.listing import Listing
+from corral.gfs.ops.moments import Moments
 from corral.gfs.ops.names import Names
 from corral.gfs.ops.prefetch import Prefetch
 from corral.gfs.ops.references import References
@@ -206,6 +208,7 @@ class GfsFilesystem:
         self.clone = self.clones.clone
         self.clone_whole = self.clones.clone_whole
         self.prepare_whole = self.clones.prepare_whole
+        self.clone_together = Moments(self.clones, self.listing, self.renames, self.promises).clone_together
         self.exclusive_bytes = self.clones.exclusive_bytes
         self.difference = Differences(volume, self.content.handles).difference
         self.enable_clones = self.clones.enable

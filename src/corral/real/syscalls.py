@@ -10,6 +10,7 @@ import os
 from typing import Final
 
 AT_FDCWD: Final = -100
+AT_SYMLINK_NOFOLLOW: Final = 0x100
 AT_EMPTY_PATH: Final = 0x1000
 
 # The C library has functions for these only from glibc 2.36 on. The numbers are the same on x86, Arm and RISC-V.

@@ -4,17 +4,19 @@ import hashlib
 import os
 import signal
 import stat
+import struct
 import subprocess
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final
 
 from corral import ClusterError
+from corral.real import syscalls
 from corral.snapshots import restore_notes, restoring, retention
-from corral.snapshots.draft import DEPTH_MAX, FILES_MAX, Draft, Source
-from corral.snapshots.manifest import Manifest
+from corral.snapshots.draft import DEPTH_MAX, FILES_MAX, Draft, Inventory, Source
+from corral.snapshots.manifest import Consistency, Manifest
 from corral.snapshots.paths import exists, is_dir
 from corral.snapshots.restore_notes import HIDDEN, Outcome
 from corral.snapshots.restore_phases import NEXT, Next
@@ -23,9 +25,14 @@ from corral.snapshots.subject import GUEST, MIXED, OF_CORRAL, Subject
 COMMAND_S: Final = 300
 AFTER_S: Final = 600  # The command of --after begins at the latest so long after that of --before.
 CATCH_UP_S: Final = 1
+HOLD_S: Final = 2.0  # Without --before, the last step keeps writers waiting for at most so long.
+ATTEMPTS_S: Final = 20  # A step is repeated for so long while programs change the names in the directory.
+DIRECTORIES_MAX: Final = 512  # `Clone.finish_together` takes so many.
+MOUNT_ROOT: Final = 0x2000  # This is an attribute of statx(2).
 POLL_S: Final = 0.005  # A guest may stand still meanwhile.
 OMITTED_MAX: Final = 20  # A manifest names so many entries that it leaves out, and counts the others.
 SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+MIXES: Final = "each file has its own moment, because the mount on this host has version 0.5.0; upgrade it"
 WHOLE: Final = ("undone", "done")
 STATES: Final[dict[Next, Outcome | None]] = {Next.NOTHING: None, Next.DROP: "undone", Next.CLOSE: "done"}
 
@@ -45,41 +52,51 @@ def subject_of(path: str, mounts: Mapping[str, str]) -> Subject:
     return Subject(key, {datastore: mountpoint}, relative)
 
 
-class Inventory(NamedTuple):
-    """All entries in a directory and below it. `sources` has the regular files on its datastore, and `omitted` has a
-    phrase for each other entry."""
-
-    sources: list[Source]
-    omitted: list[str]
-
-
 def inventory_of(subject: Subject, restore_id: str = "") -> Inventory:
     """The clones of the restore `restore_id` do not count."""
     (datastore,), top, waiting = subject.mounts, subject.original(), [""]
     device, sources, omitted, count = top.stat().st_dev, list[Source](), list[str](), 0
+    inodes, entries = dict[str, int](), dict[int, dict[str, int]]()
     while waiting:
         path, kind = waiting.pop(), ""
+        above, name = os.path.split(path)
         try:
             status = (top / path).lstat()
         except FileNotFoundError:
-            continue  # A program has just removed it.
+            if not path:
+                raise
+            entries[inodes[above]].pop(name, None)  # A program has just removed it.
+            continue
         if path.count("/") >= DEPTH_MAX:
             raise ClusterError(f"it has more than {DEPTH_MAX} levels below {path.partition('/')[0]!a}; move those away")
+        inodes[path] = status.st_ino
+        differs = path and status.st_dev == device and entries[inodes[above]].get(name) != status.st_ino
+        if differs and not _is_mount_point(top / path):
+            entries[inodes[above]][name] = status.st_ino  # A program has just replaced it.
         if status.st_dev != device:
             kind = "mount"
         elif stat.S_ISDIR(status.st_mode):
-            names = sorted(os.listdir(top / path), reverse=True)
-            waiting += (os.path.join(path, each) for each in names)
+            names = entries[status.st_ino] = {each.name: each.inode() for each in os.scandir(top / path)}
+            waiting += (os.path.join(path, each) for each in sorted(names, reverse=True))
             kind = "empty directory" * bool(path and not names)
         elif not stat.S_ISREG(status.st_mode):
             kind = "link" if stat.S_ISLNK(status.st_mode) else "special file"
-        elif not (restore_id and os.path.basename(path).startswith(HIDDEN + restore_id)):
+        elif not (restore_id and name.startswith(HIDDEN + restore_id)):
             sources.append(Source(path, datastore))
         if len(sources) > FILES_MAX:
             raise ClusterError(f"it has more than {FILES_MAX} files; name the directory of one guest")
         if kind and (count := count + 1) <= OMITTED_MAX:
             omitted.append(f"{kind} {path if path.isprintable() else ascii(path)}")
-    return Inventory(sorted(sources), omitted + [f"{count - OMITTED_MAX} further entries"] * (count > OMITTED_MAX))
+    omitted += [f"{count - OMITTED_MAX} further entries"] if count > OMITTED_MAX else []
+    return Inventory(sorted(sources), omitted, inodes, entries)
+
+
+def _is_mount_point(path: Path) -> bool:
+    """`os.path.ismount` misses a bind mount within one filesystem."""
+    with suppress(FileNotFoundError):
+        found = syscalls.statx(syscalls.AT_FDCWD, os.fsencode(path), syscalls.AT_SYMLINK_NOFOLLOW, 0)
+        return bool(struct.unpack_from("=8xQ", found)[0] & MOUNT_ROOT)
+    return False
 
 
 def sources_of(subject: Subject) -> list[Source]:
@@ -143,17 +160,39 @@ def _between(before: str, after: str) -> Iterator[None]:
             _wait("--after", waiting)
 
 
+def _repeated(subject: Subject, step: Callable[[Inventory], bool | None]) -> Inventory:
+    """Repeats a step with a new inventory while it returns False or misses a file, and returns the last inventory."""
+    deadline = time.monotonic() + ATTEMPTS_S
+    while time.monotonic() < deadline:
+        with suppress(FileNotFoundError):
+            if step(found := inventory_of(subject)) is not False:
+                return found
+        if not is_dir(subject.original()):
+            raise ClusterError("a program has just removed it")
+    raise ClusterError(
+        f"programs have created, renamed or removed files in it during each attempt for {ATTEMPTS_S} s; pause them "
+        "with --before and --after"
+    )
+
+
 def take(subject: Subject, name: str, rule: retention.Rule | None, before: str = "", after: str = "") -> list[str]:
     series = retention.series_of(rule, subject.generation()) if rule else ""
-    with closing(Draft(subject, sources := sources_of(subject), name, rule, series)) as draft:
-        draft.prepare(sources)
+    consistency: Consistency = "commands" if before else "crash"
+    if len((first := _repeated(subject, lambda _: None)).entries) > DIRECTORIES_MAX:
+        raise ClusterError(f"it has more than {DIRECTORIES_MAX} directories; name the directory of one guest")
+    with closing(Draft(subject, first.sources, name, rule, series)) as draft:
+        _repeated(subject, lambda it: draft.prepare(it.sources))
         with _between(before, after):
             if before:
-                draft.prepare(sources_of(subject), CATCH_UP_S)
-            draft.finish((last := inventory_of(subject)).sources)
+                _repeated(subject, lambda it: draft.prepare(it.sources, CATCH_UP_S))
+            try:
+                last = _repeated(subject, lambda it: draft.finish_together(it, None if before else HOLD_S))
+            except NotImplementedError:
+                draft.finish((last := inventory_of(subject)).sources)
+                consistency = "commands" if before else "each file"
         (mountpoint,) = subject.mounts.values()
         path = str(subject.original().relative_to(mountpoint))
-        return draft.commit(path, "commands" if before else "each file", None, last.omitted)
+        return draft.commit(path, consistency, None, last.omitted) + ([MIXES] if consistency == "each file" else [])
 
 
 def of_earlier(subject: Subject, snapshots: Sequence[Manifest]) -> set[str]:

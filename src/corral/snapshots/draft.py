@@ -48,6 +48,17 @@ class Source(NamedTuple):
         return Item(owner=owner, size=size, mtime_ns=mtime_ns, **self._asdict())
 
 
+class Inventory(NamedTuple):
+    """All entries in a directory and below it. `sources` has the regular files on its datastore, and `omitted` has a
+    phrase for each other entry. `inodes` has the inode number of each path. `entries` has that of each directory, with
+    those of the names in it, which differ from `inodes` where a mount covers them."""
+
+    sources: list[Source]
+    omitted: list[str]
+    inodes: dict[str, int]
+    entries: dict[int, dict[str, int]]
+
+
 def new_identity() -> tuple[str, str]:
     """Returns the id and the UUID for a new snapshot."""
     identity = str(uuid.uuid4())
@@ -156,7 +167,7 @@ class Draft:
         self._id, self._uuid = new_identity()
         self._main: Final = sources[0].datastore
         self._clones: Final[dict[Source, Clone]] = {}
-        self._finished: Final[dict[Source, os.stat_result]] = {}
+        self._finished: Final[dict[Source, int]] = {}  # Each file has the time of its last change.
         self._owners: Final[dict[Source, Owner]] = {}
         self._remarks: Final[list[str]] = []
         self.time = 0.0
@@ -167,8 +178,9 @@ class Draft:
     def _follow(self, sources: Sequence[Source]) -> None:
         """Opens a clone for each of these files, and closes all others. A program may have replaced a file."""
         require_possible(self._subject, sources)
+        wanted = set(sources)
         for source, clone in list(self._clones.items()):
-            if source not in sources or not os.path.samestat(clone.source_status(), self._original(source).lstat()):
+            if source not in wanted or not os.path.samestat(clone.source_status(), self._original(source).lstat()):
                 self._clones.pop(source).close()
                 self._finished.pop(source, None)
         for source in (each for each in sources if each not in self._clones):
@@ -201,7 +213,19 @@ class Draft:
         if source not in self._finished:
             status = self._clones[source].source_status()
             self._clones[source].finish()
-            self._finished[source] = status
+            self._finished[source] = status.st_mtime_ns
+
+    def finish_together(self, inventory: Inventory, limit: float | None) -> bool:
+        """Completes the clones at a moment at which the directory is as in its inventory. Returns False if it has
+        changed since that was taken. Raises as `Clone.finish_together` does."""
+        self._follow(sources := inventory.sources)
+        clones, self.time = [self._clones[each] for each in sources], time.time()
+        inodes = [each.source_status().st_ino for each in clones]
+        if not inodes or inodes != [inventory.inodes[each.path] for each in sources]:
+            return False
+        if times := Clone.finish_together(clones, inventory.entries, limit):
+            self._finished.update(zip(sources, times, strict=True))
+        return bool(times)
 
     def commit(
         self, subject: str, consistency: Consistency, definition: Definition | None = None, omitted: Sequence[str] = ()
@@ -228,9 +252,9 @@ class Draft:
         return [f"the snapshot {name} is made", *manifest.remarks, *self._remarks, *deleted, *others]
 
     def _keep(self, source: Source) -> Item:
-        size, status = self._clones[source].keep(), self._finished[source]
+        size = self._clones[source].keep()
         self._clones[source].close()
-        item = source.item(self._owners[source], size, status.st_mtime_ns)
+        item = source.item(self._owners[source], size, self._finished[source])
         target = self._target(source)
         item = self._redirected(item, target) if item.named else self._with_needs(item, target)
         with opened(target) as descriptor:

@@ -140,7 +140,7 @@ def test_a_directory_is_restored_from_another_node_and_that_can_be_taken_back(im
         assert "on node 1 has" in images.refused("restore", "first <one>", node=2)
     assert "already" in images.refused("create", "first <one>")
     first = images.listed()["first <one>"]
-    assert (first["consistency"], first["exclusive_bytes"]) == ("each file", 16 * PAGE)
+    assert (first["consistency"], first["exclusive_bytes"]) == ("crash", 16 * PAGE)
     with pytest.raises(PermissionError):
         Path(first["files"][str(images.path(2) / "a.raw")]).unlink()
     subprocess.run(["rm", "-r", images.path() / "below"], check=True)
@@ -417,7 +417,9 @@ def test_plant_the_files_get_their_names_after_the_manifest(monkeypatch):
         return lines
 
     def item_of(self, each):
-        return draft.Item(each.path, each.datastore, draft.Owner(0, 0, 0), self._finished[each].st_size, 0)
+        return draft.Item(
+            each.path, each.datastore, draft.Owner(0, 0, 0), self._clones[each].source_status().st_size, 0
+        )
 
     monkeypatch.setattr(Draft, "commit", commit)
 

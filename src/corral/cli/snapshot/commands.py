@@ -9,7 +9,7 @@ from typing import Any, Final
 import click
 
 from corral.asking import answer_to
-from corral.base.errors import ClusterError
+from corral.base.errors import ClusterError, TimedOut
 from corral.cli.commands import Commands
 from corral.cli.operations import run_operation
 from corral.cli.options import Stored, yes_option
@@ -27,6 +27,7 @@ from corral.cli.snapshot.subjects import (
     resume,
     subject_argument,
     with_slash,
+    writers_of,
 )
 from corral.cli.target import acts_through_member_here
 from corral.guests import TARGETS_MAX, Schedule
@@ -60,6 +61,19 @@ def _read_rule(_context: click.Context, _option: click.Parameter, text: str | No
         raise click.BadParameter(str(error)) from None
 
 
+def _of_directory(
+    socket: str, subject: operations.Subject, name: str, rule: dict[str, int] | None, before: str, after: str
+) -> list[str]:
+    try:
+        return directories.create(subject, name, rule, before, after)
+    except TimedOut as error:
+        hosts = writers_of(socket, subject)
+        raise ClusterError(
+            f"{error}, so there is no snapshot; run the command on the host of the writers{hosts}, or pause them with "
+            "--before and --after"
+        ) from None
+
+
 @snapshot.command()
 @subject_argument
 @click.argument("name", default="")
@@ -77,7 +91,7 @@ def create(
     the host that writes its images."""
     check_name(name)
     if "/" in subject:
-        change(socket, subject, as_json, lambda it: directories.create(it, name, rule, before, after))
+        change(socket, subject, as_json, lambda it: _of_directory(socket, it, name, rule, before, after))
     elif before or after:
         raise click.UsageError("--before and --after are for a directory; the agent of a guest has hooks of its own")
     else:

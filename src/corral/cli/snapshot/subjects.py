@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, suppress
 from functools import partial
+from itertools import batched
 from pathlib import Path
 from typing import Any, Final
 
@@ -105,13 +106,23 @@ def require_unused(socket: str, paths: Sequence[Path]) -> None:
             return True
         return any(asyncio.run(find_openers(socket, str(some[0]), [each.st_ino for each in found])))
 
-    batches = (paths[at : at + LISTED_MAX] for at in range(0, len(paths), LISTED_MAX))
-    for path in (each for some in batches if may_be_used(some) for each in some):
+    for path in (each for some in batched(paths, LISTED_MAX, strict=False) if may_be_used(some) for each in some):
         openers, not_known = asyncio.run(find_openers(socket, str(path)))
         if openers:
             raise ClusterError(f"{openers[0].program} on node {openers[0].node} has {path} open; end it first")
         if not_known:
             raise ClusterError(f"a program may have {path} open: {not_known[0]}")
+
+
+def writers_of(socket: str, subject: operations.Subject) -> str:
+    """Returns a remark with the hosts on which programs have files of a directory open, or "" if none is known."""
+    hosts = set[str]()
+    with suppress(ClusterError, OSError):
+        paths = [subject.original(each.path) for each in operations.directories.sources_of(subject)]
+        for some in batched(paths, LISTED_MAX, strict=False):
+            openers, _ = asyncio.run(find_openers(socket, str(some[0]), [each.stat().st_ino for each in some]))
+            hosts |= {each.node_name for each in openers}
+    return f" (the files are open on {', '.join(sorted(hosts))})" if hosts else ""
 
 
 def resume(socket: str, subject: operations.Subject) -> None:

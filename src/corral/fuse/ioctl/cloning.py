@@ -3,22 +3,27 @@
 Only copy_file_range(2) brings two open files to a mount, and the kernel cuts its length. So the ioctl MARK first marks
 the target, and a copy of one byte then clones the whole source. The kernel copies that byte itself if the mount does
 not know the mark, and reports no difference. So the same ioctl afterwards returns whether the mount has made a clone.
-After the ioctl PREPARE, such a copy only prepares the clone.
+After the ioctl PREPARE, such a copy only prepares the clone. The ioctl TOGETHER finishes several clones at one moment.
+It names their handles, so only root may use it.
 """
 
 import errno
 import fcntl
 import os
 import stat
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
+from functools import cached_property
 from pathlib import Path
-from typing import Annotated, Final, Self, final
+from typing import Annotated, Any, Final, Self, final
 
 import msgspec
 
 from corral.api.gfs import CLONE_MIN, Cloning, WholeCloning
-from corral.base.errors import ClusterError
+from corral.api.moments import CloningTogether, Moment, Together, digest_of
+from corral.base.errors import ClusterError, OutOfRange, TimedOut
+from corral.base.time import from_seconds
+from corral.fuse.ioctl.differences import TICKET
 from corral.fuse.ioctl.framing import CAUSES, Ioctl, unpack
 from corral.fuse.restart.ledger import CLONED, CLONING, PREPARING, UNPREPARED, Ledger
 from corral.real import syscalls
@@ -29,6 +34,9 @@ COMMAND: Final = 2 << 30 | SIZE << 16 | ord("j") << 8 | 5  # _IOR('j', 5, char[5
 MARK: Final = ord("j") << 8 | 7  # _IO('j', 7)
 PREPARE: Final = ord("j") << 8 | 8  # _IO('j', 8)
 EXCLUSIVE: Final = Ioctl(9, 64)
+TOGETHER: Final = Ioctl(21, 16000)
+FILES_MAX: Final = 256  # So many files and directories fit into that request.
+DIRECTORIES_MAX: Final = 512
 UNSHARED: Final = errno.EPROTO  # It stands for EOPNOTSUPP, after which the kernel would copy. COMMAND has the reason.
 CHANGED: Final = (
     "a program has changed it meanwhile, and this mount cannot clone it at one moment; pause the program that `corral "
@@ -72,6 +80,12 @@ async def serve_copy(filesystem: WholeCloning, ledger: Ledger, source: int, targ
         raise OSError(UNSHARED, error.strerror) from None
     ledger.mark(target, CLONED)
     return min(1, size)
+
+
+async def serve_together(filesystem: object, request: bytes) -> bytes:
+    if not isinstance(filesystem, CloningTogether):
+        raise OSError(errno.ENOSYS, "this filesystem cannot share blocks")
+    return TOGETHER.pack(await filesystem.clone_together(unpack(request, Together)))
 
 
 async def serve_exclusive(filesystem: WholeCloning, handle: int, request: bytes) -> bytes:
@@ -121,6 +135,7 @@ class Clone:
         self._source: Final = source
         self._target: Final = target
         self._has_name = self._is_finished = False
+        self._size: int | None = None  # This is known after `finish_together`.
         self._files: Final = ExitStack()
         with self._explained(), ExitStack() as files:
             self._reader = os.open(source, os.O_RDONLY | os.O_NONBLOCK)
@@ -186,6 +201,41 @@ class Clone:
                 os.ftruncate(writer, 0)
         self._is_finished = True
 
+    @staticmethod
+    def finish_together(
+        clones: Sequence[Clone], directories: Mapping[int, Mapping[str, int]], limit: float | None = 2.0
+    ) -> list[int] | None:
+        """Does `finish` for up to 256 clones at one moment, which only root may. Returns the `st_mtime_ns` of each
+        source. `directories` has up to 512 inode numbers, each with the inode number of each name in it. If one of
+        them has other entries at that moment, nothing is finished, and the result is None.
+
+        Raises TimedOut when changes have waited for `limit` seconds, and the clones can then only be closed. Raises
+        NotImplementedError on a mount of version 0.5.0."""
+        if not 0 < len(clones) <= FILES_MAX or len(directories) > DIRECTORIES_MAX:
+            raise OutOfRange(f"one moment can have 1 to {FILES_MAX} files, and up to {DIRECTORIES_MAX} directories")
+        entries = ((up, os.fsencode(name), it) for up, names in directories.items() for name, it in names.items())
+        digest, limit_ns = digest_of(entries), 0 if limit is None else max(1, from_seconds(limit))
+        try:
+            request = TOGETHER.pack(Together([each._handles for each in clones], [*directories], digest, limit_ns))
+            moment: Moment = unpack(bytes(TOGETHER.call(clones[0]._writer, request)), Moment)
+        except OSError as error:
+            if error.errno == errno.ENOTTY:
+                raise NotImplementedError("this mount cannot clone several files at one moment") from None
+            with clones[0]._explained():
+                if error.errno == errno.EOPNOTSUPP:
+                    _require_sharing(clones[0]._writer)
+            raise ClusterError(f"the files cannot be cloned: {CAUSES.get(error.errno or 0, error.strerror)}") from None
+        if moment.slow is not None:
+            raise TimedOut(f"the clone of {clones[moment.slow]._source} has kept writers waiting for {limit:g} s")
+        for clone, (size, _) in zip(clones, moment.files, strict=bool(moment.files)):
+            clone._is_finished, clone._size = True, size
+        return [mtime_ns for _, mtime_ns in moment.files] or None
+
+    @cached_property
+    def _handles(self) -> tuple[int, int]:
+        reader, writer = (unpack(bytes(TICKET.call(each, b"")), Any)[0] for each in (self._reader, self._writer))
+        return reader, writer
+
     def _copy_a_byte(self) -> int:
         """This also shows each mount whether the kernel sends such requests."""
         try:
@@ -208,6 +258,8 @@ class Clone:
                 self._has_name = True
             os.fsync(self._writer)
             size = os.fstat(self._writer).st_size
+            if self._size not in (None, size):  # No request has changed this open file, so its sync reports no loss.
+                raise OSError(errno.EIO, "a failure of the mount has emptied the clone; repeat the command")
         self._has_name = False
         return size
 

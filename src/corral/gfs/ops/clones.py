@@ -58,9 +58,10 @@ class Clones:
 
     async def enable(self) -> None:
         with await self._volume.changes.enter():
-            await self._enable()
+            await self.turn_on()
 
-    async def _enable(self) -> None:
+    async def turn_on(self) -> None:
+        """The caller has passed the gate, and holds no glock."""
         await self._volume.throttle()
         if not await self._switch.turn_on():
             raise _unshared("another node is just mounting the filesystem; try again in a few seconds")
@@ -92,27 +93,27 @@ class Clones:
     # --- a whole file ------------------------------------------------------------------------------------------------
 
     async def clone_whole(self, source: int, target: int, *, kill_suidgid: bool) -> int:
-        reader, writer = self._open_whole(source, target)
+        reader, writer = self.open_whole(source, target)
         share = partial(self._share_whole, reader.inode, writer, kill_suidgid)
-        size, shown = await self._content.promises.cloning(reader.inode, share)
+        size, shown = await self._content.promises.cloning([reader.inode], share)
         if shown is not None:
             await shown
         await self._sync_as_opened(writer)
         return size
 
     async def _share_whole(self, original: Inode, writer: OpenHandle, kill_suidgid: bool) -> tuple[int, Any]:
-        """Returns the size of the clone, and the result of `_show`."""
+        """Returns the size of the clone, and the result of `show`."""
         clone = writer.inode
         with await self._volume.changes.enter():
-            await self._empty_if_lost(writer)
+            await self.empty_if_lost(writer)
             await self._hold_whole(original, clone)
             try:
-                await self._fill(original, writer, kill_suidgid)
-                return clone.size, self._show(clone)
+                await self.fill(original, writer, kill_suidgid=kill_suidgid)
+                return clone.size, self.show(clone, 1)
             finally:
                 self._drop(original, clone)
 
-    def _open_whole(self, source: int, target: int) -> tuple[OpenHandle, OpenHandle]:
+    def open_whole(self, source: int, target: int) -> tuple[OpenHandle, OpenHandle]:
         reader, writer = self._open_files(source, target)
         if reader.inode.number == writer.inode.number:
             raise OSError(EINVAL, "source and target are the same file")
@@ -121,15 +122,19 @@ class Clones:
     async def _hold_whole(self, source: Inode, target: Inode) -> None:
         await self._volume.throttle()
         await self._hold(source, target)
-        if self._has_enough(source) and not self._switch.is_on:
+        if self.lacks_feature(source):
             self._drop(source, target)  # The switch allows no hold, and a small file must leave it off.
-            await self._enable()
+            await self.turn_on()
             await self._hold(source, target)
+
+    def lacks_feature(self, source: Inode) -> bool:
+        return self._has_enough(source) and not self._switch.is_on
 
     def _has_enough(self, source: Inode) -> bool:
         return source.extents is not None and source.size >= self.least
 
-    async def _fill(self, source: Inode, writer: OpenHandle, kill_suidgid: bool) -> None:
+    async def fill(self, source: Inode, writer: OpenHandle, *, kill_suidgid: bool) -> None:
+        """Makes the whole clone. The caller holds both files."""
         target = writer.inode
         _refuse_unfit_or_filled(source, target)
         await self._settle(source)
@@ -156,7 +161,7 @@ class Clones:
         await self._content.before_change(writer.inode)
         await self._content.free_behind(writer.inode, 0)
 
-    async def _empty_if_lost(self, writer: OpenHandle) -> None:
+    async def empty_if_lost(self, writer: OpenHandle) -> None:
         """Empties an unfinished clone that must begin again, before the source is held too."""
         target, preparation = writer.inode, writer.preparation
         if target.flags & fmt.TRUNCATING and (preparation is None or not preparation.has_target(target)):
@@ -230,29 +235,30 @@ class Clones:
                 volume.touch(target)
             raise
 
-    def _show(self, target: Inode) -> Any:
-        """Drops the kernel's pages of the target and raises its size, because the reply counts only one byte. Returns
-        a future for the end of that, or None."""
+    def show(self, target: Inode, counted: int) -> Any:
+        """Drops the kernel's pages of the target and raises its size, because the reply counts only so many bytes.
+        Returns a future for the end of that, or None."""
         kernel = self._volume.kernel
         if kernel.notifier is None or not target.size:
             return None
-        target.view.extension_sent(0, target.size, 1)
+        target.view.extension_sent(0, target.size, counted)
         dropped = kernel.notify(target, kernel.notifier.invalidate_inode(kernel.ino_of(target.number)))
         return kernel.raise_size(target, dropped)
 
     # --- a whole file, beside a writer -------------------------------------------------------------------------------
 
     async def prepare_whole(self, source: int, target: int) -> bool:
-        reader, writer = self._open_whole(source, target)
+        reader, writer = self.open_whole(source, target)
         if not reader.inode.write_opens:  # Each step would take the file from a writer on another node.
             return True
         await self._content.releases.release(reader.inode)  # Otherwise the first hold would stop the guest for that.
-        return await self._content.promises.cloning(reader.inode, partial(self._prepare_in_turns, reader.inode, writer))
+        prepare = partial(self._prepare_in_turns, reader.inode, writer)
+        return await self._content.promises.cloning([reader.inode], prepare)
 
     async def _prepare_in_turns(self, source: Inode, writer: OpenHandle) -> bool:
         for _ in range(CALL_HOLDS):
             with await self._volume.changes.enter():
-                await self._empty_if_lost(writer)
+                await self.empty_if_lost(writer)
                 if await self._prepare(source, writer):
                     return True
         return False
@@ -274,6 +280,12 @@ class Clones:
                 await left
         finally:
             exclusion.leave()
+
+    async def advance(self, source: Inode, writer: OpenHandle) -> bool:
+        """Does a short part of `fill`, and returns whether little is left. The caller holds both files, and has
+        withdrawn the grant of the source."""
+        await self._prepare_held(source, writer, Exclusion())
+        return writer.preparation is None or not (writer.preparation.ranges and self._has_enough(source))
 
     async def _prepare_held(self, source: Inode, writer: OpenHandle, exclusion: Exclusion) -> bool | BlockRange:
         """Returns the result of `_prepare`, or the range of a transfer that must end first. A hold does four times the
@@ -327,7 +339,7 @@ class Clones:
             self._share_range, reader.inode, source_offset, writer.inode, target_offset, length, kill_suidgid
         )
         place = min(source_offset, SIZE_MAX), min(length, SIZE_MAX)
-        shared = await self._content.promises.cloning(reader.inode, share, *place)
+        shared = await self._content.promises.cloning([reader.inode], share, *place)
         await self._sync_as_opened(writer)
         return shared
 
@@ -335,7 +347,7 @@ class Clones:
         self, source: Inode, source_offset: int, target: Inode, target_offset: int, length: int, kill_suidgid: bool
     ) -> int:
         with await self._volume.changes.enter():
-            await self._enable()
+            await self.turn_on()
             await self._hold(source, target)
             try:
                 length = await self._shareable(source, source_offset, target, target_offset, length)

@@ -32,7 +32,7 @@ class Listing:
         inode, directory = await self.names.hold_directory(ino, SH)
         try:
             out, room = _dots(ino_of(inode.number), ino_of(inode.parent), offset, size, plus)
-            listed = await self._list(directory, max(offset, 2), room, plus)
+            listed = await self.list_held(directory, max(offset, 2), room, plus)
             self.names.prefetch.after_listing(directory, listed)
         finally:
             volume.drop(inode, SH)
@@ -50,7 +50,7 @@ class Listing:
     def _shown(self, number: int) -> int:
         return self.volume.kernel.ino_of(number) & INO_MASK
 
-    async def _list(self, directory: Directory, after: int, room: int, plus: bool) -> list[Listed]:
+    async def list_held(self, directory: Directory, after: int, room: int, plus: bool) -> list[Listed]:
         out: list[Listed] = []
         skipped = SKIPPED if SKIPPED <= after < SKIPPED + COOKIES else 0
         after -= skipped

@@ -258,26 +258,32 @@ class Promises:
             inode.has_unpromised = True
             inode.promised.ended()
 
-    async def cloning[T](self, source: Inode, share: Callable[[], Awaitable[T]], offset: int = 0, length: int = 0) -> T:
-        """Runs a call that shares blocks of a file, outside the gate and the glocks. The kernel drops the pages of
+    async def cloning[T](
+        self, sources: list[Inode], share: Callable[[], Awaitable[T]], offset: int = 0, length: int = 0
+    ) -> T:
+        """Runs a call that shares blocks of these files, outside the gate and the glocks. The kernel drops the pages of
         this range first, and each page that it reads until the end gets a promise. `length` 0 means all."""
         if self._kernel.notifier is None:
             return await share()
-        promised = self._of(source)
-        promised.clones += 1
-        source.has_unpromised = True
+        files = {source: self._of(source) for source in sources}
+        for source, promised in files.items():
+            promised.clones += 1
+            source.has_unpromised = True
         try:
-            await self._drop_mapped(source, promised, offset, length)
-            result = await share()
-            if promised.was_written:
-                promised.was_written = promised.clones > 1
+            for source, promised in files.items():
                 await self._drop_mapped(source, promised, offset, length)
+            result = await share()
+            for source, promised in files.items():
+                if promised.was_written:
+                    promised.was_written = promised.clones > 1
+                    await self._drop_mapped(source, promised, offset, length)
             return result
         finally:
-            promised.clones -= 1
-            source.has_unpromised |= not source.mappable
-            if not (promised.pages.count or promised.lent.count):
-                promised.ended()
+            for source, promised in files.items():
+                promised.clones -= 1
+                source.has_unpromised |= not source.mappable
+                if not (promised.pages.count or promised.lent.count):
+                    promised.ended()
 
     async def _drop_mapped(self, inode: Inode, promised: Promised, offset: int, length: int) -> None:
         """Does nothing for the image of a guest with O_DIRECT, unless another program has filled pages."""
