@@ -140,15 +140,15 @@ class _Search:
         limit = self.by_return[passed][0]
         known: list[int] = []
         unknown: dict[Hashable, int] = {}
-        for number in range(first, len(self.operations)):
-            operation = self.operations[number]
-            if operation.called > limit:
-                break
-            if not done >> number & 1:
-                if operation.returned is None:
-                    unknown.setdefault(self.same[number], number)
-                else:
-                    known.append(number)
+        number = first
+        while number < len(self.operations) and self.operations[number].called <= limit:
+            if self.operations[number].returned is None:
+                unknown.setdefault(self.same[number], number)
+            else:
+                known.append(number)
+            # `first` may stay at an unknown outcome for the whole history, so this skips all that are done at once.
+            later = done >> (number + 1)
+            number += (later ^ (later + 1)).bit_length()
         known.sort(key=lambda number: self.operations[number].returned or 0)
         return [*reversed(unknown.values()), *reversed(known)]
 
