@@ -29,9 +29,9 @@ from tests.support.plants import (
     quota_plants,
     recovery_plants,
 )
+from tests.support.plants.search import seeds_for
 from tests.support.plants.source import rewrite
 
-SEEDS = range(30)
 ENGINE_EVENT = re.compile(r" *\d+(\.\d{3})?  \S")
 NODE_EVENT = re.compile(r" *\d+\.\d{9} \S")
 
@@ -102,7 +102,7 @@ PLANTS: dict[str, tuple[Callable[[pytest.MonkeyPatch], Any], str]] = {
 
 def failure_of(name: str, number: str) -> tuple[int, str]:
     """Returns the first seed whose explanation names this invariant. A bug can violate others too."""
-    for seed in SEEDS:
+    for seed in seeds_for("explained", name):
         text = replay.replay(name, seed)
         if isinstance(text, str) and number in text.splitlines()[1]:
             return seed, text

@@ -49,13 +49,13 @@ class Plant(NamedTuple):
 
 
 PLANTS = (
-    Plant("a_removed_key_counts_as_off", "GUEST-1", Service, "_note_fences", "in OFF_PROOFS", "", None, 3),
-    Plant("the_wait_is_too_short", "GUEST-1", Restarter, "_end_of", "ends_after <=", "ends_after / 2 <=", None, 3),
+    Plant("a_removed_key_counts_as_off", "GUEST-1", Service, "_note_fences", "in OFF_PROOFS", "", None, 6),
+    Plant("the_wait_is_too_short", "GUEST-1", Restarter, "_end_of", "ends_after <=", "ends_after / 2 <=", None, 18),
     Plant(
         "the_keeper_does_not_halt", "GUEST-1", Keeper, "guard", "self._halt_or_resume(entries)", "pass",
         stories.an_isolated_host_halts_its_guest_first,
     ),
-    Plant("an_old_fence_counts", "GUEST-1", Restarter, "_end_of", ">= runner.incarnation", "> 0", None, 6),
+    Plant("an_old_fence_counts", "GUEST-1", Restarter, "_end_of", ">= runner.incarnation", "> 0", None, 11),
     Plant(
         "an_early_testimony_counts", "GUEST-1", rules, "end_in_testimony", "runner.since < testimony.at and ", "",
         stories.a_late_testimony_clears_no_newer_start,
@@ -77,7 +77,7 @@ PLANTS = (
         stories.a_host_that_never_ends_its_restart_is_fenced,
     ),
     Plant("a_crash_counts_as_a_stop", "GUEST-2", rules, "ended", "is End.STOPPED:  #", "in ('stopped', 'crashed'):  #"),
-    Plant("a_stop_counts_as_a_crash", "GUEST-3", rules, "ended", "wanted=Wanted.OFF, end=None", "end=None"),
+    Plant("a_stop_counts_as_a_crash", "GUEST-3", rules, "ended", "wanted=Wanted.OFF, end=None", "end=None", None, 2),
     Plant(
         "ends_stay_in_memory", "GUEST-3", LocalHost, "_put", "self._ledger.put(uuid, entry)", "pass",
         stories.a_shutdown_outlasts_a_reboot_before_it_is_recorded,
@@ -268,7 +268,7 @@ PLANTS = (
         "an_outdated_service_takes_guests", "GUEST-12", Peers, "_take", "with_floor(", "(",
         outdated.no_host_waits_for_it_or_sends_it_a_guest,
     ),
-    Plant("no_host_ends_an_interrupted_restore", "SNAP-2", GuestRestores, "finish", " is None:", " or True:"),
+    Plant("no_host_ends_an_interrupted_restore", "SNAP-2", GuestRestores, "finish", " is None:", " or True:", None, 3),
     Plant(
         "the_intent_ends_before_the_renames", "SNAP-2", rules, "replacing",
         "replace(guest.restoring, is_replacing=True)", "None",
@@ -292,7 +292,7 @@ PLANTS = (
         "a_guest_goes_on_before_its_last_clone", "SNAP-5", GuestSnapshots, "_finish_running",
         "await in_thread(guest.check)()", "await in_thread(guest.end)(); await work.in_thread(draft.finish)(present)",
     ),
-    Plant("the_next_service_continues_no_guest", "SNAP-5", GuestSnapshots, "_release", "if not ", "if ", None, 32),
+    Plant("the_next_service_continues_no_guest", "SNAP-5", GuestSnapshots, "_release", "if not ", "if ", None, 78),
     Plant(
         "a_restored_guest_counts_as_unchanged", "REPL-4", rules, "restored", ", captured_at=0", "",
         snapshots.a_stopped_or_restored_guest_gets_one_more_snapshot_for_its_replica,
