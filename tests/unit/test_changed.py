@@ -42,11 +42,13 @@ def test_a_change_selects_its_users(uses: changed.Uses, change: str, selected: s
     assert left_out not in chains
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", changed.EVERY_TEST_READS)
 def test_the_settings_of_all_tests_select_all(uses: changed.Uses, change: str) -> None:
     assert len(uses.affected([change])) == len([*(changed.ROOT / "tests").rglob("test_*.py")])
 
 
+@pytest.mark.slow
 def test_a_removed_test_is_not_run(uses: changed.Uses) -> None:
     assert "tests/unit/dlm/test_removed.py" not in uses.affected(["tests/unit/dlm/test_removed.py"])
 

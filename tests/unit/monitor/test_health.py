@@ -808,9 +808,13 @@ def samples(verdict):
     }
 
 
+@pytest.fixture(scope="module")
+def verdicts():
+    return [unreachable("/socket", "no answer"), *(verdict_of(fault[1]) for fault in FAULTS)]
+
+
 @pytest.mark.parametrize("code", CheckCode)
-def test_every_code_has_a_test_a_metric_a_rule_and_a_section(code):
-    verdicts = [unreachable("/socket", "no answer"), *(verdict_of(fault[1]) for fault in FAULTS)]
+def test_every_code_has_a_test_a_metric_a_rule_and_a_section(code, verdicts):
     verdict = next(verdict for verdict in verdicts if verdict.checks[0].code == code)
     series = "corral_health_check", code, code.severity
     assert samples(Verdict(Health.OK))[series] == 0
