@@ -84,6 +84,7 @@ class Host:
     def _furnish(self, prefix: Path, version: str, head: str) -> Path:
         package = next(prefix.glob("lib/*/site-packages")) / "corral"
         modules = {"mount/guardian.py": "", "mount/successor.py": "", "deploy/newtree.py": NEW_TREE}
+        modules["base/__init__.py"] = "raise SystemExit(1)"  # The traceback of a failed import would take 0.1 s.
         for name, text in (modules | {"__init__.py": f"__version__ = {version!r}"}).items():
             (package / name).parent.mkdir(parents=True, exist_ok=True)
             (package / name).write_text(text)

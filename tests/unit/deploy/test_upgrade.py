@@ -205,7 +205,8 @@ def tree(tmp_path, monkeypatch):
 @pytest.mark.parametrize("loses_power", [False, True], ids=["kill", "power"])
 @pytest.mark.parametrize(("version", "first"), [(NEW, "busy"), ("crashing", "phase.restarting")])
 def test_a_worker_is_interrupted_at_each_step(tmp_path, monkeypatch, version, first, loses_power):
-    for step in itertools.count():
+    """In the short form, the power fails at the even steps, and only the worker is killed at the odd ones."""
+    for step in sized(itertools.count(int(not loses_power), 2), itertools.count()):
         with closing(Tree(tmp_path / str(step), monkeypatch)) as tree:
             (tree.directory / "fuse").write_text(f"{step} {first}")
             if not tree.is_interrupted(version):
