@@ -430,7 +430,9 @@ class SimLoop(asyncio.BaseEventLoop):
         return self.scheduler.running
 
     def set_debug(self, enabled: bool) -> None:
-        self._debug = enabled
+        """Does nothing, because there is no debug mode."""
+
+    get_debug = bool  # type: ignore[assignment]  # It returns False without a call in Python, and each future asks.
 
     async def shutdown_asyncgens(self) -> None:
         """Does nothing, because `unwind` ends async generators."""

@@ -16,8 +16,6 @@ from tests.simulator.messages import messages
 
 KEEP: Final = 400
 DECODED_MAX: Final = 64 << 10  # bytes; an entry keeps no more, and shows only the size of longer ones
-_MASK: Final = (1 << 64) - 1
-_MULTIPLIER: Final = 6364136223846793005  # Knuth's MMIX generator: odd, well mixed high bits
 
 Entry = tuple[Instant, str, str, int, int, Iterable[bytes]]
 
@@ -36,8 +34,8 @@ class Trace:
     def note(self, now: Instant, who: str, what: str) -> None:
         """Records a rare event, described in words."""
         check = crc32(what.encode(), crc32(who.encode()))
-        self.count = count = self.count + 1
-        self.digest = ((self.digest ^ check ^ (now << 20)) * _MULTIPLIER + count) & _MASK
+        self.count += 1
+        self.digest = hash((self.digest, check, now))  # The hash of numbers is the same in each process.
         self._append((now, who, what, -1, 0, ()))
 
     def wire(
@@ -47,8 +45,8 @@ class Trace:
         check = crc32(who.encode())
         for payload in payloads:
             check = crc32(payload, check)
-        self.count = count = self.count + 1
-        self.digest = ((self.digest ^ check ^ (now << 20)) * _MULTIPLIER + count) & _MASK
+        self.count += 1
+        self.digest = hash((self.digest, check, now))
         self._append((now, who, what, size, check, payloads if decoded and size <= DECODED_MAX else ()))
 
     def _append_for_file(self, entry: Entry) -> None:
