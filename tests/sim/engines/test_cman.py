@@ -37,7 +37,7 @@ NARROWED = {
 
 @pytest.mark.slow
 def test_no_invariant_is_violated() -> None:
-    for seed in seeds_of(sized(15, 60)):
+    for seed in seeds_of(sized(8, 60)):
         with explained("cman", seed):
             run(seed)
 

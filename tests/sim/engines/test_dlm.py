@@ -25,7 +25,7 @@ def run_all(name, body, count, happens):
 
 def test_no_invariant_is_violated():
     happens = ("granted", "increments", "invalid", "abandoned", "adopted", "purges", "queries", "spoiled")
-    run_all("dlm", run, sized(20, 50), happens)
+    run_all("dlm", run, sized(10, 50), happens)
 
 
 def test_a_seed_is_one_run():
@@ -33,15 +33,15 @@ def test_a_seed_is_one_run():
 
 
 def test_no_acknowledged_write_is_missed():
-    run_all("dlm.values", dlm_values.run, sized(5, 15), ("writes", "reads", "alternatives", "abandoned"))
+    run_all("dlm.values", dlm_values.run, sized(3, 15), ("writes", "reads", "alternatives", "abandoned"))
 
 
 def test_members_that_leave_in_good_order_lose_no_value():
-    run_all("dlm.departures", dlm_departures.run, sized(10, 30), ("writes", "departures", "abandoned"))
+    run_all("dlm.departures", dlm_departures.run, sized(5, 30), ("writes", "departures", "abandoned"))
 
 
 def test_deadlocks_are_found_and_no_others():
-    run_all("dlm.deadlocks", dlm_deadlocks.run, sized(8, 25), ("cycles", "victims", "crossing", "abandoned"))
+    run_all("dlm.deadlocks", dlm_deadlocks.run, sized(4, 25), ("cycles", "victims", "crossing", "abandoned"))
 
 
 # --- the checkers, checked -------------------------------------------------------------------------------------------

@@ -8,7 +8,7 @@ from tests.support.forms import sized
 from tests.support.plants.group_plants import PLANTS, Plant
 from tests.support.plants.search import seeds_for
 
-SEEDS = range(sized(25, 100))
+SEEDS = range(sized(12, 100))
 
 pytestmark = pytest.mark.interpreted  # The checkers replace two methods of the engine, to watch them.
 

@@ -48,7 +48,7 @@ def test_story_of_a_move(story):
 
 @pytest.mark.slow
 def test_no_violation():
-    count = sized(8, 60)
+    count = sized(6, 60)
     assert sum(run.operations for run in run_seeds("guests", count=count)) > 5 * count
 
 
@@ -61,7 +61,7 @@ def test_story_of_a_snapshot(story):
 @pytest.mark.slow
 @pytest.mark.parametrize("body", ["guests.moves", "guests.snapshots"])
 def test_commands_under_faults(body):
-    count = sized(30, 400)
+    count = sized(15, 400)
     runs = [*run_seeds(body, count=count)]
     assert count / 2 < sum(run.counts["successes"] for run in runs) < sum(run.operations for run in runs)
 

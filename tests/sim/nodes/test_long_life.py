@@ -9,6 +9,7 @@ from corral.participant.lockspace import NativeLockspace
 from corral.participant.participant import Participant
 from tests.simulator import harness
 from tests.simulator.simulation import Simulation
+from tests.support.forms import sized
 from tests.support.nodes.nodes import Cluster, lock_worker
 
 pytestmark = pytest.mark.slow
@@ -24,19 +25,24 @@ async def opener(_cluster: Cluster, world: World, participant: Participant) -> N
 
 async def lockspaces_come_and_go(sim: Simulation) -> None:
     cluster = Cluster(sim, 3, opener)
-    await sim.wait_until(8 * SECOND)
-    assert cluster.settled()
-    rounds = cluster.oracle.nodes[1].parts.recovery.state.round
-    assert rounds > 2 * LOG_MAX
+
+    async def round_after(earlier: int, number: int, seconds: int) -> int:
+        """The long form goes on for the whole time."""
+        end = sim.now + seconds * SECOND
+        while True:
+            await sim.wait_until(sim.now + sized(SECOND // 2, seconds * SECOND))
+            if cluster.settled() and (found := cluster.oracle.nodes[number].parts.recovery.state.round) > earlier:
+                return found
+            assert sim.now < end
+
+    rounds = await round_after(2 * LOG_MAX, 1, 8)
     for number in cluster.numbers:
         records = sim.machines[f"n{number}"].state("corrald").records("lift")
         assert len(records) <= LOG_MAX, "the log grows until it may not, on every node at once"
     sim.machines["n2"].power_cut()
     cluster.worker = lock_worker
     sim.machines["n2"].boot()
-    await sim.wait_until(sim.now + 10 * SECOND)
-    assert cluster.settled()
-    assert cluster.oracle.nodes[2].parts.recovery.state.round > rounds
+    await round_after(rounds, 2, 10)
 
 
 def test_logs_stay_short_however_many_rounds_there_are() -> None:

@@ -1,6 +1,7 @@
 """Whole nodes in virtual time: a few seeds, and that a seed replays."""
 
 from collections.abc import Sequence
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -29,14 +30,18 @@ from tests.support.nodes import nodes
 pytestmark = pytest.mark.slow
 
 
-def test_a_calm_cluster_forms_and_works() -> None:
-    outcome = harness.run(1, nodes.calm)
+class Paced(nodes.Cluster):
+    pause_ns = sized(6, 1) * nodes.Cluster.pause_ns
+
+
+def test_a_calm_cluster_forms_works_and_replays() -> None:
+    outcome = harness.replay(1, nodes.calm)
     assert outcome.result["operations"] > 100
 
 
 def test_lock_workers_under_faults() -> None:
-    for run in run_seeds("nodes.locks", count=1):
-        assert run.operations > 100
+    outcome = harness.run(0, partial(nodes.locks, cluster_type=Paced), knobs=harness.nasty(0))
+    assert outcome.result["operations"] > 100
 
 
 def test_joins_and_leaves_that_cross_rounds_cost_no_participant_its_life() -> None:
@@ -45,12 +50,12 @@ def test_joins_and_leaves_that_cross_rounds_cost_no_participant_its_life() -> No
 
 def test_participants_that_stand_still_for_less_than_recover_live_on() -> None:
     for seed in sized((2,), (2, 3)):
-        harness.run(seed, nodes.stalls)
+        harness.run(seed, partial(nodes.stalls, cluster_type=Paced))
 
 
 async def asleep(sim: Simulation) -> None:
     """All machines stall at once and their clocks go on, as when a laptop sleeps that runs the whole cluster."""
-    cluster = nodes.Cluster(sim, 3, nodes.lock_worker)
+    cluster = Paced(sim, 3, nodes.lock_worker)
     await sim.wait_until(15 * SECOND)
     assert cluster.settled()
     machines = [sim.machines[f"n{number}"] for number in cluster.numbers]
@@ -72,10 +77,6 @@ async def asleep(sim: Simulation) -> None:
 def test_a_cluster_that_slept_as_a_whole_goes_on_as_it_was() -> None:
     for seed in sized((1,), (1, 2)):
         harness.run(seed, asleep)
-
-
-def test_a_whole_cluster_replays() -> None:
-    harness.replay(1, nodes.calm)
 
 
 def test_a_node_whose_configuration_is_not_what_its_state_promised_refuses_to_start() -> None:

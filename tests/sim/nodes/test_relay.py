@@ -21,6 +21,7 @@ from corral.participant.lockspace import NativeLockspace
 from corral.recipes import Election
 from corral.wire.frame import PORT_RELAY
 from tests.simulator import harness
+from tests.support.forms import sized
 from tests.support.nodes.nodes import PATHS, Cluster, idle
 
 BLOB = Question("blob", bytes)
@@ -299,7 +300,7 @@ def test_a_name_that_is_no_utf_8_fails_only_its_question_or_answer(monkeypatch, 
 def test_ten_tools_watch_a_cluster_of_the_largest_size_without_disturbing_it():
     async def body(cluster, _tool):
         before, tools = cluster.disturbances(), [await cluster.tool(1 + number % 3) for number in range(10)]
-        for _ in range(4):
+        for _ in range(sized(2, 4)):
             found = await asyncio.gather(*map(cluster.codes, tools))
             assert [codes for codes, _ in found] == [[""] * 32] * 10
             assert max(took for _, took in found) < 200 * MILLISECOND

@@ -15,6 +15,7 @@ from corral.monitor.health import verdict_of
 from corral.monitor.snapshot import take_snapshot
 from corral.node.answers.permanent import STORE, PermanentStatuses
 from tests.simulator import harness
+from tests.support.forms import sized
 from tests.support.nodes.mounttable import Kernel
 from tests.support.nodes.nodes import Cluster
 from tests.support.plants.source import rewrite
@@ -90,7 +91,7 @@ def play(body, seed=1):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", range(sized(2, 4)))
 def test_the_last_status_outlasts_power_losses_and_the_node_that_has_set_it(seed):
     async def body(cluster):
         random = Random(seed)

@@ -25,6 +25,8 @@ from tests.simulator.faults import Scope, draw_plan, inject
 from tests.simulator.simulation import Simulation
 from tests.support.nodes.nodes import FAULT_SECONDS, PATHS, QUIET_SECONDS, Cluster, Violation, survivable
 
+PAUSE_SECONDS = 0.04  # at most, between two messages of a program
+
 
 class Digest:
     """The state that the members of `count` share."""
@@ -47,7 +49,8 @@ class Digest:
 class Talk:
     """The items that all programs have received."""
 
-    def __init__(self) -> None:
+    def __init__(self, pause_seconds: float = PAUSE_SECONDS) -> None:
+        self.pause_seconds = pause_seconds
         self.records: list[list[bytes]] = []
         self.digests: dict[int, Digest] = {}  # of the program living on each node
         self.groups: dict[int, Group] = {}
@@ -91,7 +94,7 @@ class Talk:
         me = f"{chat.me.node}.{chat.me.incarnation}.{chat.me.number}"
         number = 0
         while True:
-            await pause(chance.random() * 0.04)
+            await pause(chance.random() * self.pause_seconds)
             if self.calm:
                 continue
             number += 1
@@ -123,9 +126,9 @@ class Talk:
             raise Violation(f"GROUP-5 the members of a group see other numbers of members: {members}")
 
 
-async def talk(sim: Simulation) -> dict[str, int]:
+async def talk(sim: Simulation, pause_seconds: float = PAUSE_SECONDS) -> dict[str, int]:
     count = sim.rng.choice((3, 3, 4, 5))
-    talking = Talk()
+    talking = Talk(pause_seconds)
     cluster = Cluster(sim, count, talking.worker)
     await cluster.keep_running(15 * SECOND)
     machines = tuple(f"n{n}" for n in cluster.numbers)

@@ -488,9 +488,9 @@ async def visits(sim: Simulation) -> dict[str, int]:
 # --- participants that stall ------------------------------------------------------------------------------------------
 
 
-async def stalls(sim: Simulation) -> dict[str, int]:
+async def stalls(sim: Simulation, cluster_type: type[Cluster] = Cluster) -> dict[str, int]:
     """Participants stall, one after another, long enough to lose their sessions, but no longer than `recover`."""
-    cluster = Cluster(sim, 3, lock_worker)
+    cluster = cluster_type(sim, 3, lock_worker)
     await cluster.keep_running(15 * SECOND)
     for number in cluster.numbers:
         worker = sim.machines[f"n{number}"].running("worker")

@@ -47,6 +47,7 @@ class Records:
         self.holds: dict[str, tuple[str, str, int]] = {}  # acquisition -> (kind, how it ends, last sure of it)
         self.members: dict[NodeId, ProcessId] = {}  # the last worker of each node that had everything open
         self.number = 0
+        self.rests_until = 0  # No worker begins an operation before this time.
         self.uses: list[tuple[int, int]] = []  # calls of the rate limit: begun, permitted
 
     def call(self, model: str, client: str, kind: str, argument: Any = None) -> str:
@@ -125,6 +126,8 @@ class Worker:
         while True:
             await step()
             await self.pause(120)
+            while self.records.sim.now < self.records.rests_until:
+                await self.pause(500)
 
     async def pause(self, most_ms: int) -> None:
         await self.world.sleep_until(self.world.now() + self.rng.randrange(1, most_ms) * MILLISECOND)
@@ -211,27 +214,29 @@ def one_fault(sim: Simulation, machines: tuple[str, ...]) -> Fault:
     return Partition((victim,), others, sim.rng.random() < 0.5)
 
 
-async def shared(sim: Simulation) -> dict[str, int]:
+async def shared(sim: Simulation, *, brief: bool = False) -> dict[str, int]:
+    """With `brief`, the workers rest for most of the time between two faults."""
     records = Records(sim)
     cluster = Cluster(sim, 3, working(records))
     machines = tuple(f"n{n}" for n in cluster.numbers)
     for _ in range(FAULTS):
-        await whole(sim, cluster, records)
-        await cluster.keep_running(sim.now + sim.rng.randrange(3) * SECOND)
+        await whole(sim, cluster, records, brief=brief)
+        await cluster.keep_running(sim.now + sim.rng.randrange(1 if brief else 3) * SECOND)
         await sim.wait_until(sim.now + sim.rng.randrange(SECOND))
         fault = one_fault(sim, machines)
         sim.machines[machines[0]].note(f"fault: {fault}")
         fault.begin(sim)
         await sim.wait_until(sim.now + sim.rng.randrange(DETECT // 10, 4 * DETECT))
         fault.end(sim)
-    await whole(sim, cluster, records)
+    await whole(sim, cluster, records, brief=brief)
     await cluster.keep_running(sim.now + 3 * SECOND)
     return {"operations": records.judge(), "faults": FAULTS}
 
 
-async def whole(sim: Simulation, cluster: Cluster, records: Records) -> None:
+async def whole(sim: Simulation, cluster: Cluster, records: Records, *, brief: bool) -> None:
     """Until every node is a member, and every worker of every recipe."""
     until = sim.now + WAIT_MAX
+    records.rests_until = sim.now + SETTLING - SECOND if brief else 0
     await cluster.keep_running(sim.now + SETTLING)  # so that every worker has noticed its losses
     while not (cluster.settled() and all(member(sim, records, number) for number in cluster.numbers)):
         if sim.now > until:
