@@ -20,7 +20,8 @@ ROOT = Path(__file__).parents[1]
 QUICK = ("tests/unit", "tests/oracle/test_oracle.py", "tests/scenario", "tests/conformance")
 SIDE_BY_SIDE = ("-n", "2", *QUICK, "tests/golden", "tests/sim")
 BY_FILE = ("-n", "2", "--dist", "loadfile", "tests/integration", "tests/linear")
-SHORT = ("--dist", "worksteal", "-m", "wheel or not (slow or interpreted)")
+LEFT_OUT = tuple(f"--deselect={place}" for place in onwheel.LEFT_OUT)
+SHORT = ("--dist", "worksteal", "-m", "wheel or not (slow or interpreted)", *LEFT_OUT)
 SHORT_NODES = ("-n", "3", *SHORT, *onwheel.NODES)
 SHORT_ENGINES = ("-n", "2", "--timeout", "3600", *SHORT, *onwheel.ENGINES)  # They get little CPU time beside nodes.
 RUNS = {(): (SIDE_BY_SIDE, BY_FILE), ("--short-nodes",): (SHORT_NODES,), ("--short-engines",): (SHORT_ENGINES,)}

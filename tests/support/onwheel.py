@@ -14,9 +14,12 @@ NODES = (
 )
 # These only compute.
 ENGINES = ("tests/sim/", "tests/unit/gfs/", "tests/scenario/dlm/")
+# The simulated hosts of guests run no compiled module, so the wheel would only repeat these tests.
+LEFT_OUT = tuple(f"tests/sim/engines/test_{name}" for name in ("guest", "stopped_guests", "unprotect"))
 
 
 def is_chosen(item: pytest.Item) -> bool:
     """A patch of a compiled constant has no effect, so a test with `monkeypatch` could pass and show nothing."""
     may_patch = item.get_closest_marker("interpreted") or "monkeypatch" in item.fixturenames
-    return bool(item.get_closest_marker("slow")) and item.nodeid.startswith(ENGINES + SLOW_UNITS) and not may_patch
+    is_there = item.nodeid.startswith(ENGINES + SLOW_UNITS) and not item.nodeid.startswith(LEFT_OUT)
+    return bool(item.get_closest_marker("slow")) and is_there and not may_patch
