@@ -15,8 +15,9 @@ from corral.ipc.control import MountRequest, ParticipantKind
 from corral.node.membership.voteclaim import VoteClaim
 from corral.participant.endpoint import native_endpoint
 from corral.participant.participant import Participant
-from tests.sim.replay import run_seed, run_seeds
+from tests.sim.replay import run_seed
 from tests.simulator import harness
+from tests.support.forms import sized
 from tests.support.nodes import changes, every_step
 from tests.support.nodes.changing import ChangingCluster, with_node, with_two_node
 from tests.support.nodes.configfile import SimConfigFile
@@ -221,7 +222,9 @@ def test_without_faults_no_program_notices_the_changes():
 
 
 def test_changes_among_faults():
-    assert all(run.operations > 50 for run in run_seeds("nodes.changes", count=1))
+    run = run_seed("nodes.changes", sized(3, 0))
+    assert run.operations > 50
+    assert run.faults
 
 
 @pytest.mark.parametrize("seed", [8, 85, 150])

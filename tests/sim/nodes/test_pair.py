@@ -29,9 +29,13 @@ from tests.support.plants.beside import caught_by
 pytestmark = pytest.mark.slow
 
 
+class Paced(Pair):
+    pause_ns = sized(6, 1) * Pair.pause_ns
+
+
 def test_lock_workers_under_faults() -> None:
-    for run in run_seeds("nodes.pair", count=1):
-        assert run.operations > 100
+    outcome = harness.run(0, partial(nodes.locks, cluster_type=Paced), knobs=harness.nasty(0))
+    assert outcome.result["operations"] > 100
 
 
 def test_whichever_node_an_operator_lets_continue() -> None:
@@ -40,8 +44,7 @@ def test_whichever_node_an_operator_lets_continue() -> None:
 
 
 async def started(sim: Simulation) -> Pair:
-    pair = Pair(sim, 2, nodes.lock_worker)
-    pair.pause_ns *= sized(6, 1)
+    pair = Paced(sim, 2, nodes.lock_worker)
     await pair.keep_running(15 * SECOND)
     assert pair.settled()
     return pair
