@@ -38,8 +38,9 @@ REAL_STARTS = re.compile(
 
 # One process runs a whole file of tests with real nodes, so the longest files begin first.
 LONGEST = [
-    "tests/integration/cluster/test_protected_guests.py",
+    *(f"tests/integration/cluster/test_{name}.py" for name in ("protected_guests", "demo_ha", "guest_drills")),
     "tests/integration/install/test_upgrades.py",
+    "tests/integration/install/test_ordinary_guests.py",
     "tests/integration/mounts/test_restarts_under_load.py",
     "tests/integration/install/test_cluster_ssh.py",
     *(f"tests/integration/cluster/test_{name}.py" for name in ("demo", "node_commands", "datastores")),
