@@ -13,8 +13,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, final
 
-from corral.guests.main import Settings, serve
-from corral.real.systemd import start_logging
+# The first process needs none of these.
+lazy from corral.guests.main import Settings, serve
+lazy from corral.real.systemd import start_logging
 
 DATASTORE: Final = "data"
 PLACE: Final = Path("/run/data")  # Every host has the datastore here.
