@@ -56,6 +56,11 @@ class ReplicaDemo(GuestDemo):
         if traffic[1] > traffic[0] / 2:
             raise Failed("the second transfer has sent more than the changes")
 
+    def _slow_down(self) -> None:
+        """The guest must read each block twice at the end, so it writes few while the demo waits."""
+        self._guest.stop_writing()
+        self._guest.tell(f"write 20 {self._guest.reports.flushed()}")
+
     def _next_point(self, node: int) -> None:
         def found() -> bool:
             return any(each.time > since for each in self._hosts.wait_for(NAME, "running").replicas)
@@ -65,6 +70,7 @@ class ReplicaDemo(GuestDemo):
         self._row(f"a new point from host {node}", f"after {time.time() - since:.0f} s")
 
     def _migrate(self) -> None:
+        self._slow_down()
         rule = f"--every={EVERY_MIN}s", "--keep=last=1"
         self._hosts.corral("snapshot", "schedule", NAME, *rule, "--send", self._site.target)
         self._next_point(1)
@@ -76,6 +82,7 @@ class ReplicaDemo(GuestDemo):
         node = self._hosts.wait_for(NAME, "running", not_on=dead).node
         self._guest.wait_booted()
         self._write()
+        self._slow_down()
         self._next_point(node)
         self._hosts.corral("snapshot", "schedule", NAME, "--off")
 

@@ -85,12 +85,13 @@ class SnapshotDemo(GuestDemo):
 
     def _next_snapshot(self) -> str:
         def found() -> str | None:
-            time.sleep(2)
+            # The status has whole seconds.
+            if all(at < int(since) for at, _ in self._hosts.wait_for(NAME, "running").snapshots):
+                return None
             listed = json.loads(self._hosts.corral("snapshot", "list", "--quick", "--json", NAME))["snapshots"]
             return next((each["name"] for each in listed if each["time"] > since), None)
 
         since = time.time()
-        until("the first snapshot", lambda: self._hosts.wait_for(NAME, "running").snapshots)
         return until("a scheduled snapshot", found)
 
     def _schedule(self) -> None:

@@ -43,7 +43,11 @@ for module in /modules/*; do
 done
 while [ ! -b /dev/vda ]; do usleep 100000; done
 if [ -n "$address" ]; then
-    ip link set eth0 address "02$(hexdump -n 5 -e '5/1 ":%02x"' /dev/urandom)" up || fail "to set up its network"
+    # A read of /dev/urandom would first compute entropy for a second.
+    mount -t proc proc /proc
+    read -r id < /proc/sys/kernel/random/boot_id
+    ip link set eth0 address "02:${{id:0:2}}:${{id:2:2}}:${{id:4:2}}:${{id:6:2}}:${{id:9:2}}" up ||
+        fail "to set up its network"
     ip address add "$address" dev eth0
     arping -q -U -I eth0 "$address" &
 fi
@@ -91,7 +95,7 @@ def block(number: int) -> bytes:
 
 def initramfs(parts: Parts) -> bytes:
     """Returns an archive in the format "newc" of cpio."""
-    entries = [(name, stat.S_IFDIR, b"") for name in ("bin", "dev", "modules")]
+    entries = [(name, stat.S_IFDIR, b"") for name in ("bin", "dev", "modules", "proc")]
     entries += [("init", stat.S_IFREG, INIT.encode()), ("bin/busybox", stat.S_IFREG, parts.busybox.read_bytes())]
     for place, path in enumerate(parts.modules):
         entries.append((f"modules/{place}-{path.name.removesuffix('.xz')}", stat.S_IFREG, read_module(path)))
