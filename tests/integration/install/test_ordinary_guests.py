@@ -14,6 +14,7 @@ import json
 import re
 import shutil
 import sys
+import time
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
@@ -23,6 +24,7 @@ from corral.guests import EVACUATION_S
 from tests.integration import machines
 from tests.integration.machines import Machines
 from tests.support import builds, manual
+from tests.support.forms import sized
 from tests.support.guests import diaries
 from tests.support.real import stories
 
@@ -35,6 +37,7 @@ SEED = f"{IMAGES}/seed.iso"
 LUN = "/lun"  # In a container, systemd ignores each line of /etc/fstab with a device below /dev.
 OUTPUT = "/var/log/libvirt/qemu/{}.out"
 WAIT_SECONDS = EVACUATION_S + 120
+PAUSE_SECONDS = sized(2, 0)  # Most looks start a command of corral.
 TIED = ("GUEST_NOT_PROTECTED", "'nas' would not be restarted")
 HAS_CD = ("GUEST_CANNOT_MIGRATE", "'desk' would fail to migrate")
 
@@ -58,6 +61,8 @@ ln -s ../lan.xml /etc/libvirt/qemu/networks/autostart
 # The scopes of the guests would set this order. libvirt makes none here, because control groups have no controllers.
 printf '[Unit]\\nBefore=virt-guest-shutdown.target\\n' \\
     | install -D -m 644 /dev/stdin /etc/systemd/system/libvirtd.service.d/scopes.conf
+# An emulated guest with a TPM boots in half the time with the smaller build of OVMF, if the host has that.
+[ ! -e /usr/share/OVMF/OVMF_CODE.fd ] || sed -i s/_4M//g /usr/share/qemu/firmware/60-edk2-x86_64.json
 ip link add {{bridge}} up type bridge
 systemctl daemon-reload
 systemctl enable --quiet --now --no-block remote-fs.target libvirtd libvirt-guests
@@ -98,7 +103,7 @@ class Site:
 
     def until(self, condition, what):
         try:
-            return stories.until(condition, what, WAIT_SECONDS)
+            return stories.until(lambda: condition() or time.sleep(PAUSE_SECONDS), what, WAIT_SECONDS)
         except AssertionError as error:
             script = "corral health; corral guest list; systemctl list-jobs; journalctl -n 20 -u 'corral*'; true"
             for name in (each for each in NAMES if not self.here.is_off(each)):
@@ -222,7 +227,7 @@ def test_a_host_fails(site):
     site.until(lambda: site.run("alpha", "grep -ls data.qcow2 /srv/data/.guests/*-* || true"), "the record of the disk")
     site.here.switch_off("gamma")
     site.until(lambda: site.run("alpha", "corral fence ack gamma || true"), "the failure of gamma, and its fence")
-    site.until(lambda: {site.homes().get(each, "gamma") for each in ("web", "win")}.isdisjoint({"gamma"}), "restarts")
+    site.until(lambda: {"web", "win"} <= {guest for guest, host in site.homes().items() if host != "gamma"}, "restarts")
     site.here.boot("gamma")
     site.has_booted("web", "disk:bb", "data:b")
     site.has_booted("win", "disk:bb", "nvram:bb", "tpm:3")

@@ -6,6 +6,7 @@
 
 #define ACPI 0x600 /* the port of the status, and at +2 and +4 those of the mask and of the control */
 #define POWER_BUTTON 0x100
+#define TICK 5000000L /* in units of 100 ns; the 100 ticks per second of the firmware cost 3 % of a processor */
 #define CALL(table, index, ...) ((uint64_t(__attribute__((ms_abi)) *)(uint64_t, ...))(table)[index])(__VA_ARGS__)
 #define AT(pointer) ((uint64_t)(pointer))
 
@@ -15,9 +16,11 @@ enum { GET_VARIABLE = 9, SET_VARIABLE = 11 };
 enum { SET_WATCHDOG_TIMER = 32, LOCATE_PROTOCOL = 40 };
 enum { MEDIA = 1, READ_BLOCKS = 3, WRITE_BLOCKS = 4, FLUSH_BLOCKS = 5 };
 enum { SUBMIT_COMMAND = 3 };
+enum { SET_TIMER_PERIOD = 1 };
 
 static const uint32_t BLOCK_IO[] = {0x964e5b21, 0x11d26459, 0xa000398e, 0x3b7269c9};
 static const uint32_t TCG2[] = {0x607f766c, 0x42be7455, 0xd7e40b93, 0x0f72b26d};
+static const uint32_t TIMER[] = {0x26baccb3, 0x11d46f42, 0x8000e7bc, 0x81883cc7};
 static const uint32_t VENDOR[] = {1, 2, 3, 4};
 static const uint8_t READ_CLOCK[] = {0x80, 1, 0, 0, 0, 10, 0, 0, 1, 0x81};
 
@@ -58,9 +61,13 @@ static void note(void ***system, char letter) {
 }
 
 __attribute__((ms_abi)) void start(void *image, void ***system) {
+    void **timer;
+
     CALL(system[BOOT_SERVICES], SET_WATCHDOG_TIMER, 0, 0L, 0L, 0L);
     out(ACPI + 2, POWER_BUTTON);
     note(system, 'b');
+    CALL(system[BOOT_SERVICES], LOCATE_PROTOCOL, AT(TIMER), 0L, &timer);
+    CALL(timer, SET_TIMER_PERIOD, AT(timer), TICK);
     for (uint16_t status = 0; !(status & POWER_BUTTON);)
         __asm__ volatile("hlt; inw %1, %0" : "=a"(status) : "d"((uint16_t)ACPI));
     note(system, 's');
