@@ -7,14 +7,14 @@ machine ends with the process of the test, in whatever way that ends; only empty
 """
 
 import contextlib
+import gzip
 import os
 import shlex
 import subprocess
 import time
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 
 import pytest
@@ -89,7 +89,11 @@ exec env -i container=test PATH=/usr/sbin:/usr/bin setpriv --bounding-set=-sys_t
     chroot . /{SYSTEMD} --unit=multi-user.target --log-target=console
 """
 
-UNPACK = "mkdir /opt/corral && tar -C /opt/corral {option} -xf - && ln -sf /opt/corral/bin/corral /usr/local/bin"
+
+@cache
+def plain_tree() -> bytes:
+    """Returns the archive of the tree of these sources without its compression."""
+    return gzip.decompress(builds.tree().read_bytes())
 
 
 def missing() -> str:
@@ -140,7 +144,7 @@ class Machines:
             self.network = netns.Network(len(names) + 1)
             stack.callback(self.network.close)
             # A command of the operator begins with these words.
-            self.as_operator = [*self.network.enter(len(names) + 1), "env", *builds.for_operator(directory, pure=True)]
+            self.as_operator = [*self.network.enter(len(names) + 1), "env", *builds.for_operator(directory)]
             for node, name in enumerate(names, 1):
                 variables = {
                     "DIRECTORY": directory / name,
@@ -254,10 +258,11 @@ class Machines:
         form, the command of the operator installs the tree instead."""
         if LONG and not release:
             return
-        archive = builds.released_environment(release) if release else builds.tree(pure=True)
-        script = UNPACK.format(option="" if release else "-z")
-        with ThreadPoolExecutor() as pool:
-            list(pool.map(partial(self.pipe, script=script, given=archive.read_bytes()), names))
+        archive = builds.released_environment(release).read_bytes() if release else plain_tree()
+        for name in names:
+            self.run(name, "mkdir /opt/corral && ln -sf /opt/corral/bin/corral /usr/local/bin")
+            prefix = f"/proc/{self._running[name][0].pid}/root{self._directory}/{name}/root/opt/corral"
+            subprocess.run(["tar", "-C", prefix, "-xf", "-"], input=archive, check=True)
 
     def close(self) -> None:
         self._stack.close()

@@ -13,8 +13,7 @@ from contextlib import contextmanager
 from functools import cached_property
 from pathlib import Path
 
-from tests.integration.machines import Machines
-from tests.support import builds
+from tests.integration.machines import Machines, plain_tree
 from tests.support.forms import sized
 from tests.support.real.stories import until
 
@@ -22,6 +21,7 @@ CORRAL = Path(sys.executable).with_name("corral")
 CHECKING = Path(__file__).parents[3] / "bench" / "checking.py"
 PLACE = "/srv/data"
 NEXT = "99.0.0"
+CHANGED = ("tree.json", "/version.py", "/main.py", "/succession.py")
 
 # It ends at its first error. It reports each round on the local disk.
 WRITER = f"""
@@ -95,8 +95,9 @@ class Cluster:
             assert self.run(other, f"flock --nonblock {PLACE}/{name} true; echo $?") == "1\n"
 
     def _rounds(self, name: str) -> int:
-        assert self.state(name, "writer") == "active", self.run(name, "journalctl --no-pager -n 80")
-        return int(self.run(name, "stat -c %s /run/rounds"))
+        state, rounds = self.run(name, "systemctl is-active writer; stat -c %s /run/rounds").split()
+        assert state == "active", self.run(name, "journalctl --no-pager -n 80")
+        return int(rounds)
 
     def incarnation(self, name: str) -> int:
         return json.loads(self.run(name, "corral cman status --json || true") or "{}").get("incarnation", 0)
@@ -131,30 +132,29 @@ class Cluster:
         self.run(name, f"rm -r {short} && systemctl daemon-reload")
 
     @cached_property
-    def _beginning(self) -> bytes:
-        """Returns the file of the tree without its manifest, and without the end of its archive."""
-        with (
-            tarfile.open(builds.tree(pure=True)) as source,
-            tarfile.open(fileobj=(plain := io.BytesIO()), mode="w") as target,
-        ):
-            self._files = {}
-            for member in source:
-                content = source.extractfile(member).read() if member.isfile() else b""
-                if member.name.endswith(("tree.json", "/version.py", "/main.py", "/succession.py")):
-                    self._files[member.name] = content
-                if member.name != "tree.json":
-                    target.addfile(member, io.BytesIO(content))
-            return gzip.compress(plain.getvalue(), 1)
+    def _parts(self) -> tuple[dict[str, bytes], bytes]:
+        """Returns the files of the tree that `tree` may change, and the compressed entries behind its manifest."""
+        with tarfile.open(fileobj=io.BytesIO(plain_tree())) as source:
+            files = {it.name: source.extractfile(it).read() for it in source.getmembers() if it.name.endswith(CHANGED)}
+            return files, gzip.compress(plain_tree()[source.getmembers()[1].offset : source.offset], 1)
 
     def tree(self, name: str, **appended: str) -> Path:
         """Returns a tree of this corral with the version NEXT. `appended` has code for the ends of modules."""
-        (file := self.directory / f"corral-{name}-any.tar.gz").write_bytes(self._beginning)
-        files = {"tree.json": json.dumps(json.loads(self._files["tree.json"]) | {"digest": name}).encode()}
+        files, middle = self._parts
+        manifest = {"tree.json": json.dumps(json.loads(files["tree.json"]) | {"digest": name}).encode()}
+        modules = {}
         for module, code in {"base_version": f"VERSION = {NEXT!r}", **appended}.items():
-            (path,) = (each for each in self._files if each.endswith(f"/corral/{module.replace('_', '/')}.py"))
-            files[path] = self._files[path] + f"\n{code}\n".encode()
-        with file.open("ab") as raw, tarfile.open(fileobj=raw, mode="w:gz") as archive:
-            for path, content in files.items():
-                (member := tarfile.TarInfo(path)).size, member.mtime = len(content), int(time.time())
-                archive.addfile(member, io.BytesIO(content))
+            (path,) = (each for each in files if each.endswith(f"/corral/{module.replace('_', '/')}.py"))
+            modules[path] = files[path] + f"\n{code}\n".encode()
+        first, last = map(gzip.compress, (_entries(manifest), _entries(modules) + bytes(tarfile.RECORDSIZE)))
+        (file := self.directory / f"corral-{name}-any.tar.gz").write_bytes(first + middle + last)
         return file
+
+
+def _entries(files: dict[str, bytes]) -> bytes:
+    """Returns an archive of these files without the mark of its end."""
+    with tarfile.open(fileobj=(plain := io.BytesIO()), mode="w") as archive:
+        for path, content in files.items():
+            (member := tarfile.TarInfo(path)).size, member.mtime = len(content), int(time.time())
+            archive.addfile(member, io.BytesIO(content))
+        return plain.getvalue()

@@ -111,7 +111,7 @@ def test_a_machine_is_added_maintained_replaced_and_removed(here, device, tmp_pa
 
     token = here.run("beta", "corral node token zeta").strip()
     here.run("delta", "nft add rule ip wall input udp dport 7400 drop")
-    output = here.run("delta", f"rm -r /opt/corral; ! {CORRAL} join --tree {builds.tree(pure=True)} {token} 2>&1")
+    output = here.run("delta", f"rm -r /opt/corral; ! {CORRAL} join --tree {builds.tree()} {token} 2>&1")
     assert "in /opt/corral" in output
     assert "beta does not reach zeta at UDP port 7400" in output
     assert "(zeta) is a member" in here.run("delta", f"nft delete table ip wall; corral join {token}")
