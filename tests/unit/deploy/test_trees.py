@@ -110,6 +110,9 @@ def test_each_damage_of_a_file_is_found(tmp_path):
         file.write_bytes(damaged)
         with pytest.raises(ConfigurationError, match="is damaged"):
             trees.manifest_of(file)
+        with pytest.raises(ConfigurationError, match="is damaged"):
+            trees.provide([host()], Wishes(file=file), tmp_path, pytest.fail)
+    assert trees.manifest_of(file, is_checked=True) == USUAL
     with tarfile.open(file, "w:gz") as archive:
         archive.add(tmp_path / "bin", "bin")
     with pytest.raises(ConfigurationError, match="is not a tree"):

@@ -69,7 +69,7 @@ def install_corral(shells: Sequence[Shell], prefix: str, wishes: trees.Wishes, t
     all hosts, after the others have finished."""
     with tempfile.TemporaryDirectory(prefix="corral-trees-") as scratch:
         files = trees.provide(on_each(shells, trees.look), wishes, Path(scratch), tell)
-        version = trees.manifest_of(files[0]).version
+        version = trees.manifest_of(files[0], is_checked=True).version
         tell(f"{', '.join(shell.name for shell in shells)}: install corral {version} in {prefix}")
         on_each(
             list(zip(shells, files, strict=True)),

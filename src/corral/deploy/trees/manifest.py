@@ -65,15 +65,16 @@ def write_manifest(prefix: Path, manifest: Manifest) -> None:
     write_file(prefix / MANIFEST, msgspec.json.format(msgspec.json.encode(manifest)) + b"\n", 0o644)
 
 
-def manifest_of(file: Path) -> Manifest:
-    """Reads the whole file, so that its checksum shows any damage. Raises ConfigurationError and OSError."""
+def manifest_of(file: Path, *, is_checked: bool = False) -> Manifest:
+    """Reads the whole file, so that its checksum shows any damage. That takes a second or more, so it stops at the
+    manifest of a file that `is_checked` already. Raises ConfigurationError and OSError."""
     try:
         with gzip.open(file) as stream, tarfile.open(fileobj=stream, mode="r|") as archive:
             member = next((each for each in archive if each.name.removeprefix("./") == MANIFEST), None)
             if member is None or (content := archive.extractfile(member)) is None:
                 raise ConfigurationError(f"{file} is not a tree of corral; `make tree` makes one")
             manifest = msgspec.json.decode(content.read(), type=Manifest)
-            while stream.read(1 << 20):
+            while not is_checked and stream.read(1 << 20):
                 pass
     except tarfile.TarError, gzip.BadGzipFile, EOFError, zlib.error, msgspec.DecodeError:
         raise ConfigurationError(f"{file} is damaged; fetch or build it again") from None

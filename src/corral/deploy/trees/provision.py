@@ -81,8 +81,8 @@ def wants_pure() -> bool:
 
 
 def provide(hosts: Sequence[Host], wishes: Wishes, directory: Path, tell: Callable[[str], None]) -> list[Path]:
-    """Returns the file of a tree for each host, and reports what a tree lacks. New files go into `directory`. No host
-    changes, except for its directory of builds. Raises ClusterError and OSError."""
+    """Returns the checked file of a tree for each host, and reports what a tree lacks. New files go into `directory`.
+    No host changes, except for its directory of builds. Raises ClusterError and OSError."""
     if not hosts:
         return []
     if len({host.machine for host in hosts}) > 1:
@@ -95,7 +95,7 @@ def provide(hosts: Sequence[Host], wishes: Wishes, directory: Path, tell: Callab
         file = Search(hosts, wishes, Path(tempfile.mkdtemp(dir=directory)), tell).find()
     else:
         file = wishes.file
-    manifest = manifest_of(file)
+    manifest = manifest_of(file, is_checked=wishes.file is None)
     if wishes.file and (wishes.python or not set(_absolute(wishes.packages)) <= set(manifest.packages)):
         raise ConfigurationError(
             f"{file.name} is finished, so it gets no other Python or package. It has Python {manifest.python}, with "

@@ -1,7 +1,7 @@
 """Checks that every machine can be upgraded, before the upgrade changes the first one."""
 
 from collections.abc import Iterator, Sequence
-from functools import cache
+from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple, final
 
@@ -40,7 +40,7 @@ class Survey:
 
     def __init__(self, wishes: trees.Wishes, tell: Tell, *, back: bool = False, stopped: bool = False) -> None:
         self.kind: Final = packages.TREE if wishes.file is None else packages.kind_of(wishes.file)
-        self.manifest_of: Final = cache(trees.manifest_of)  # It reads the whole file.
+        self.manifest_of: Final = partial(trees.manifest_of, is_checked=True)  # for the results of `files`
         self._wishes = wishes
         self._tell = tell
         self._is_back = back
