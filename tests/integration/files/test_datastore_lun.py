@@ -27,8 +27,8 @@ def test_a_refusal_is_reported_and_a_stopped_datastore_outlasts_a_restart(local:
         datastores = (DatastoreConfig("vms", str(lun), stopped=stopped),)
         change(socket, lambda old: replace(old, datastores=datastores), "a test")
 
-    def mount() -> str:
-        return command("--socket", socket, "gfs", "mount", str(lun), str(place), check=False).stderr
+    def mount(*, check: bool = False) -> str:
+        return command("--socket", socket, "gfs", "mount", str(lun), str(place), check=check).stderr
 
     lun, place, socket, config = (
         tmp_path / "lun",
@@ -50,7 +50,7 @@ def test_a_refusal_is_reported_and_a_stopped_datastore_outlasts_a_restart(local:
     until(lambda: OTHER in local.layout.node(1).log.read_text(), "the refusal in the log")
 
     images.set_cluster(lun, config.uuid)
-    assert not mount()
+    assert all(line.startswith("the mount waits for ") for line in mount(check=True).splitlines())
     with (place / "image").open("wb", buffering=0) as file:
         configure(stopped=True)
         command("node", "restart", "1", local.dir)
