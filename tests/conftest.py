@@ -31,9 +31,12 @@ settings.load_profile("corral")
 SKIPS = Path(__file__).parent / "ci-skips.txt"
 LOG_LINES = 12
 
-# The tests of installations, releases and restarts must show that each program starts from its files.
-REAL_STARTS = re.compile(
-    r"tests/(installed/|released/|integration/install/|(integration|conformance)/.*(?<!without_a_)restart)"
+# These tests of installations, releases and restarts must show that each program starts from its files.
+REAL_STARTS = (
+    "tests/installed/",
+    "tests/released/",
+    "tests/integration/install/",
+    "tests/integration/mounts/test_restarted_mounts.py",
 )
 
 # One process runs a whole file of tests with real nodes, so the longest files begin first.
@@ -93,7 +96,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         if item.nodeid.startswith(PROCESSES):
             item.add_marker("processes")
-        if REAL_STARTS.match(item.nodeid):
+        if item.nodeid.startswith(REAL_STARTS):
             item.add_marker("real_starts")
     places = {file: place for place, file in enumerate(LONGEST)}
     items.sort(key=lambda item: places.get(item.nodeid.partition("::")[0], len(places)))

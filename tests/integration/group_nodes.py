@@ -2,7 +2,6 @@
 
 import asyncio
 import subprocess
-import sys
 from pathlib import Path
 from typing import Any
 
@@ -10,6 +9,7 @@ import corral
 from corral.config.text import write
 from corral.localcluster.cluster import LocalCluster
 from corral.localcluster.layout import Layout, make
+from tests.support.real.forked import FORKED
 
 SECONDS = 60.0
 CHILD = """
@@ -43,7 +43,7 @@ class Nodes:
     def program(self, node: int, group: str, then: str) -> subprocess.Popen[str]:
         """A member that has sent one message."""
         process = subprocess.Popen(
-            [sys.executable, "-c", CHILD.format(then=then), str(self.layout.node(node).socket), group],
+            [*FORKED, "-c", CHILD.format(then=then), str(self.layout.node(node).socket), group],
             stdout=subprocess.PIPE,
             text=True,
         )

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from corral.localcluster.layout import Layout, make
+from tests.support.real.forked import FORKED
 from tests.year.history import LIMIT, Recorder
 
 ROOT = Path(__file__).parents[2]
@@ -60,7 +61,7 @@ class Process:
         self.history = site.history / f"{self.name}.jsonl"
         self.history.touch()
         top = site.mount(node) / "year"
-        words = [sys.executable, "-m", "tests.year.programs", program, top, site.files(node) / "corrald.sock"]
+        words = [*FORKED, "-m", "tests.year.programs", program, top, site.files(node) / "corrald.sock"]
         if program == "script":
             words = ["bash", ROOT / "tests/year/script.sh", top]
         words += [self.history, str(seat_of(node)), str(site.load.step_pause_s)]

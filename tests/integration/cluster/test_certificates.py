@@ -20,6 +20,7 @@ from tests.integration.pages import run_page
 from tests.support import builds
 from tests.support.forms import sized
 from tests.support.real import netns
+from tests.support.real.forked import FORKED
 from tests.support.real.stories import Mounted, give_up, until
 from tests.support.real.worlds import Recorder
 
@@ -97,7 +98,7 @@ def test_certificates_change_under_load_without_a_restart(mounted, tmp_path):
         work.goes_on(1, 2, 3)
 
         for moment in ("step 1", "step 2", "node 2", "step 3"):
-            argv = [sys.executable, "-c", KILLED, mounted.layout.node(1).socket, mounted.layout.pki, moment]
+            argv = [*FORKED, "-c", KILLED, mounted.layout.node(1).socket, mounted.layout.pki, moment]
             assert subprocess.run(argv, timeout=120, check=False).returncode == -9
             work.goes_on(1, 2, 3)
         assert "has not ended" in cert(mounted, "renew", check=False).stderr
@@ -138,7 +139,7 @@ def test_a_trust_that_cannot_be_stored_is_reported_until_it_is(mounted):
 
 
 def test_a_node_that_is_killed_in_a_rotation_is_waited_for(mounted):
-    argv = [sys.executable, "-c", KILLED, mounted.layout.node(1).socket, mounted.layout.pki, "node 2"]
+    argv = [*FORKED, "-c", KILLED, mounted.layout.node(1).socket, mounted.layout.pki, "node 2"]
     subprocess.run(argv, timeout=120, check=False)
     mounted.cluster.kill(3)
     mounted.wait(1, [1, 2])

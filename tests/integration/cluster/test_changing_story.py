@@ -2,7 +2,6 @@
 application on each node writes to the filesystem and increments counters under locks."""
 
 import subprocess
-import sys
 import time
 from contextlib import ExitStack
 
@@ -23,6 +22,7 @@ from corral.localcluster.site import LocalNewcomer, LocalSite
 from tests.integration.commands import command
 from tests.support.forms import sized
 from tests.support.real import netns
+from tests.support.real.forked import FORKED
 
 pytestmark = [
     pytest.mark.slow,
@@ -43,7 +43,7 @@ sys.exit(asyncio.run(worker.main(sys.argv[1:])))
 
 def start_paced(reach, *job):
     """Starts an application of the demo that leaves the processors to other tests between its turns."""
-    argv = [sys.executable, "-c", WORKER, *reach, *job]
+    argv = [*FORKED, "-c", WORKER, *reach, *job]
     return subprocess.Popen(argv, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, start_new_session=True)
 
 

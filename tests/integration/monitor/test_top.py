@@ -19,6 +19,7 @@ import pytest
 from tests.integration.commands import CORRAL, Local, command
 from tests.integration.reused import clusters, local, up
 from tests.support.forms import sized
+from tests.support.real.forked import FORKED
 from tests.support.real.stories import until
 
 __all__ = ["clusters", "local"]  # fixtures
@@ -180,7 +181,7 @@ def sorted_by_waits(local: Local) -> list[str] | None:
 @up("--nodes=3", "--detect=2")
 def test_every_node_shows_what_all_nodes_do_and_goes_on_after_a_restart(local: Local) -> None:
     load = [
-        subprocess.Popen([sys.executable, "-c", LOAD, local.socket(node)], stdout=subprocess.PIPE, text=True)
+        subprocess.Popen([*FORKED, "-c", LOAD, local.socket(node)], stdout=subprocess.PIPE, text=True)
         for node in (1, 2, 3)
     ]
     following = subprocess.Popen(

@@ -10,6 +10,7 @@ import pytest
 from corral.base.errors import ClusterError
 from tests.integration.puppets import Staying
 from tests.support.forms import sized
+from tests.support.real import forked
 from tests.support.real.stories import until
 
 pytestmark = [pytest.mark.fuse, pytest.mark.root, pytest.mark.slow]
@@ -53,6 +54,9 @@ def whole(tmp_path_factory):
     cluster = Staying(tmp_path_factory.mktemp("killed") / "c", nodes=2, detect=2)
     cluster.armed = tmp_path_factory.mktemp("armed")
     cluster.failures = 0
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("PYTHONPATH", str(KILL_POINTS), prepend=os.pathsep)
+        forked.enable()
     try:
         yield cluster
     finally:
@@ -63,7 +67,7 @@ def whole(tmp_path_factory):
 def cluster(whole):
     whole.restore()
     has_points = b"KILL_POINTS" in Path(f"/proc/{whole.server(1).pid}/environ").read_bytes()
-    if not has_points or whole.failures == FAILURES_MAX:
+    if not has_points or whole.failures == FAILURES_MAX or forked.real_starts:
         whole.failures = 0
         with pytest.MonkeyPatch.context() as patch:
             patch.setenv("PYTHONPATH", str(KILL_POINTS), prepend=os.pathsep)
@@ -106,6 +110,7 @@ def test_a_kill_at_a_step_of_the_restart(cluster, tmp_path, step, victim):
         assert cluster.puppet(1)(f"open({name!r}, 'rb').read()") == standby("os.pread(f, 1 << 20, 0)") == seen
 
 
+@pytest.mark.real_starts
 def test_a_restart_waits_for_a_guardian_that_has_started(cluster):
     """A guardian can fail in its imports, if another version is installed at that moment."""
     holder, armed = cluster.puppet(1), cluster.armed / "the start of a guardian"

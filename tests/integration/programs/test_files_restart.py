@@ -3,7 +3,6 @@
 import os
 import signal
 import subprocess
-import sys
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -14,6 +13,7 @@ from corral.localcluster.layout import Layout
 from corral.mount import processes
 from tests.integration.localdisk import cluster_with_disk, command
 from tests.support.forms import sized
+from tests.support.real.forked import FORKED
 
 pytestmark = pytest.mark.slow
 
@@ -48,7 +48,7 @@ class Program:
     """Evaluates expressions in a process of its own."""
 
     def __init__(self, layout: Layout, node: int) -> None:
-        argv = [sys.executable, "-c", PROGRAM, layout.root / "disk.img", layout.node(node).socket]
+        argv = [*FORKED, "-c", PROGRAM, layout.root / "disk.img", layout.node(node).socket]
         self.process = subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
 
     def __call__(self, expression: str) -> str:

@@ -3,7 +3,6 @@
 import asyncio
 import errno
 import subprocess
-import sys
 import time
 from collections.abc import Callable
 from contextlib import AsyncExitStack
@@ -19,6 +18,7 @@ from corral.recipes import Jobs, SharedDict, blocking, replica
 from corral.recipes.stored import PROBE_SECONDS
 from tests.integration.localdisk import command, local_cluster
 from tests.support.forms import sized
+from tests.support.real.forked import FORKED
 from tests.support.real.stories import Mounted
 
 pytestmark = pytest.mark.slow
@@ -156,7 +156,7 @@ def test_a_queue_in_a_file_loses_no_job_with_its_mount(tmp_path: Path) -> None:
         with corral.sync.connect(mounted.layout.node(2).socket) as cluster:
             jobs = blocking.Jobs.open(cluster, "j", path=mounted.mount(2) / "jobs")
             jobs.put("held")
-            arguments = [sys.executable, "-c", PRODUCER, mounted.layout.node(1).socket, mounted.mount(1) / "jobs"]
+            arguments = [*FORKED, "-c", PRODUCER, mounted.layout.node(1).socket, mounted.mount(1) / "jobs"]
             with subprocess.Popen(arguments, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as producer:
                 try:
                     assert producer.stdout is not None

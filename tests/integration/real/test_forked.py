@@ -46,7 +46,7 @@ def appearance(directory: Path) -> tuple[dict, bool]:
 
 
 def test_a_fork_has_what_a_real_start_inherits(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    if forked.Template.current is None:
+    if not forked.templates:
         pytest.skip("nothing is forked with LONG=1, or on this kernel")
     before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
     try:
@@ -58,3 +58,13 @@ def test_a_fork_has_what_a_real_start_inherits(tmp_path: Path, monkeypatch: pyte
     assert (fork[1], real[1]) == (True, False)
     assert fork[0] == real[0]
     assert real[0]["end"] == (b"done", 0)
+
+
+def test_a_text_runs_in_a_fork_as_in_a_new_python(monkeypatch: pytest.MonkeyPatch) -> None:
+    text = "import sys, __main__; print(sys.argv, vars(__main__) is globals()); sys.exit('uvloop' in sys.modules)"
+    command = [*forked.FORKED, "-c", text, "a b"]
+    fork = subprocess.run(command, capture_output=True, text=True)
+    monkeypatch.setattr(forked, "real_starts", True)
+    real = subprocess.run(command, capture_output=True, text=True)
+    assert fork.stdout == real.stdout == "['-c', 'a b'] True\n"
+    assert (fork.returncode, real.returncode) == (bool(forked.templates), False)

@@ -4,10 +4,13 @@ Imports take most of the time of a short command, and a large part of the time o
 still a child of the process that asks for it, with its own descriptors, session, limits, environment and command line.
 For that, each process has a template among its own children, which clones itself with CLONE_PARENT.
 
+A command line that begins with FORKED instead of this Python is forked with any `-m` or `-c`. That suits a program of a
+test which imports corral, unless the test is about its imports or its exit.
+
 A fork does not prove that a program imports what it needs, and it starts sooner than a new Python. All forks also have
 the same hashes of strings, so their sets have the same order. So the tests with the marker `real_starts` fork only the
 commands of `run`, and LONG=1 forks nothing. A start is also real if its caller has something that a fork could not take
-from its request, such as another namespace or user.
+from its request, such as another user or mount namespace.
 """
 
 import asyncio
@@ -30,6 +33,7 @@ import struct
 import subprocess
 import sys
 import threading
+import types
 from pathlib import Path
 from typing import NamedTuple
 
@@ -38,17 +42,19 @@ from corral.real import syscalls
 CLONE = {"x86_64": 56, "aarch64": 220}.get(platform.machine())
 CLONE_PARENT = 0x8000
 PYTHON = sys.executable  # Tests put programs of their own in its place.
+FORKED = (PYTHON, "-Xforked")  # A new Python ignores this option.
 PR_SET_MM, PR_SET_MM_MAP, PR_SET_MM_MAP_SIZE = 35, 14, 15
 REQUEST_BYTES, DESCRIPTORS_MAX = 1 << 20, 64
 LIMITS = sorted({number for name, number in vars(resource).items() if name.startswith("RLIMIT_")})
 OOM_SCORE = Path("/proc/self/oom_score_adj")
 PACKAGES = ("cli", "corrald", "deploy", "fuse", "gfs", "localcluster", "monitor", "mount", "node", "real")
-SELDOM_USED = re.compile(r"__main__|\.(demo|web|metrics|snapshot|memberships)\b")
+SELDOM_USED = re.compile(r"__main__|\.(demo|web|metrics|memberships)\b")
 
 _libc = ctypes.PyDLL(None, use_errno=True)  # Its calls keep the lock of the interpreter, as a fork must.
 _libc.sbrk.restype = ctypes.c_size_t
 _real_fork_exec, _real_create = subprocess._fork_exec, asyncio.create_subprocess_exec
 _thread = threading.local()
+templates: list[Template] = []
 real_starts = False  # True while a test with that marker runs
 
 
@@ -62,24 +68,24 @@ class Request(NamedTuple):
     limits: list[tuple[int, int]]
     oom_score: str
     ignored: list[int]  # signals
+    blocked: set[int]
     forks_children: bool
+    network: str  # the file of another network namespace, or ""
 
 
 class Template:
-    """The template of this process. Without a socket, its first use starts it as a new Python."""
-
-    current: Template | None = None
+    """A template for the present surroundings. Without a socket, its first use starts it as a new Python."""
 
     def __init__(self, requests: socket.socket | None = None) -> None:
         self._requests, self._lock = requests, threading.Lock()
         self._surroundings = _surroundings(os.environb)
-        Template.current = self
+        templates.append(self)
         subprocess._fork_exec, subprocess._USE_POSIX_SPAWN = _fork_exec, False
 
     def can_fork(self, words: list[str], environment) -> bool:
         is_wanted = not real_starts or getattr(_thread, "is_in_run", False)
         # A demo checks that none of its descendants is left, and it is what a new user starts.
-        is_program = _module(words).startswith("corral.") and "demo" not in words
+        is_program = _program(words) and "demo" not in words
         return is_wanted and is_program and _surroundings(environment) == self._surroundings
 
     def fork(self, request: Request, descriptors: list[int]) -> int:
@@ -90,7 +96,7 @@ class Template:
 
 
 def enable() -> None:
-    """Lets this process fork what it starts from now on in its present namespaces, if the kernel allows that."""
+    """Lets this process fork what it starts in its present namespaces and PYTHONPATH, if the kernel allows that."""
     size = ctypes.c_uint()
     if CLONE and os.environ.get("LONG") != "1" and _prctl(PR_SET_MM, PR_SET_MM_MAP_SIZE, ctypes.byref(size), 0) == 0:
         Template()
@@ -109,16 +115,18 @@ def run(*arguments: object, timeout: float) -> subprocess.CompletedProcess[str]:
 # --- the process that asks --------------------------------------------------------------------------------------------
 
 
-def _module(words: list[str]) -> str:
-    """Returns the module that a command line runs with this Python, or ""."""
+def _program(words: list[str]) -> list[str]:
+    """Returns the words from `-m` or `-c` on if a fork can run them, or else none."""
+    if tuple(words[:2]) == FORKED:
+        return words[2:]
     rest = words[2:] if words[1:2] == ["-P"] else words[1:]
-    return rest[1] if words[0] == PYTHON and len(rest) > 1 and rest[0] == "-m" else ""
+    return rest if words[0] == PYTHON and " ".join(rest[:2]).startswith("-m corral.") else []
 
 
 def _surroundings(environment) -> list[object]:
     """Returns all that a child would inherit from this thread, and that a fork takes from its template instead."""
     own = Path("/proc/thread-self")
-    status = r"^(?:Uid|Gid|Groups|NSpgid|NSsid|SigBlk|Cap\w+|NoNewPrivs|Seccomp|Cpus_allowed):.*"
+    status = r"^(?:Uid|Gid|Groups|NSpgid|NSsid|Cap\w+|NoNewPrivs|Seccomp|Cpus_allowed):.*"
     return [
         re.findall(status, (own / "status").read_text(), re.MULTILINE),
         [os.readlink(own / "ns" / kind) for kind in sorted(os.listdir(own / "ns"))],
@@ -127,14 +135,20 @@ def _surroundings(environment) -> list[object]:
     ]
 
 
+def _template_for(words: list[str], environment) -> Template | None:
+    return next((each for each in templates if each.can_fork(words, environment)), None)
+
+
 def _fork_exec(*arguments):
     """Takes the place of the function with which `subprocess` makes a process. Returns the pid."""
     argv, programs, closes, kept, directory, variables, *pipes = arguments[:14]
     _, has_session, group, *identity, umask, preexec = arguments[14:22]
-    words = [*map(os.fsdecode, argv)]
+    words, network = [*map(os.fsdecode, argv)], ""
+    if (entered := re.match(r"nsenter --net=(\S+) /", " ".join(words[:3]))) and os.path.exists(entered[1]):
+        words, network, programs = words[2:], entered[1], (os.fsencode(words[2]),)
     environment = dict(os.environb if variables is None else (each.split(b"=", 1) for each in variables))
     is_plain = closes and programs == (os.fsencode(words[0]),) and group < 0 and {*identity, preexec} == {None}
-    if not (is_plain and Template.current.can_fork(words, environment)):
+    if not (is_plain and (template := _template_for(words, environment))):
         return _real_fork_exec(*arguments)
     standard = [number if given < 0 else given for number, given in enumerate((pipes[0], pipes[3], pipes[5]))]
     kept = [each for each in kept if each != pipes[7]]  # The last pipe is for the error of an exec.
@@ -143,14 +157,14 @@ def _fork_exec(*arguments):
         umask if umask >= 0 else int(re.search(r"Umask:\s(\d+)", Path("/proc/self/status").read_text())[1], 8),
         [*map(resource.getrlimit, LIMITS)], OOM_SCORE.read_text(),
         [number for number in signal.valid_signals() if signal.getsignal(number) is signal.SIG_IGN],
-        not real_starts,
+        signal.pthread_sigmask(signal.SIG_BLOCK, ()), not real_starts, network,
     )  # fmt: skip
-    return Template.current.fork(request, [*standard, *kept])
+    return template.fork(request, [*standard, *kept])
 
 
 async def _create_subprocess_exec(*words, **options):
     """uvloop does not use `subprocess`. This forks its children without pipes, such as the lock service."""
-    if subprocess.PIPE in options.values() or not Template.current.can_fork([*map(os.fsdecode, words)], os.environb):
+    if subprocess.PIPE in options.values() or not _template_for([*map(os.fsdecode, words)], os.environb):
         return await _real_create(*words, **options)
     child, loop = subprocess.Popen(words, **options), asyncio.get_running_loop()  # noqa: ASYNC220
     status, pidfd = loop.create_future(), syscalls.pidfd_open(child.pid)
@@ -211,6 +225,9 @@ def _become_program(requests: socket.socket) -> Request:
         request, descriptors = _serve(requests)
         if request.has_session:
             os.setsid()
+        if request.network:
+            with open(request.network) as namespace:
+                os.setns(namespace, os.CLONE_NEWNET)
         ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
         if not request.forks_children or os.fork():
             break
@@ -248,6 +265,7 @@ def _inherit(request: Request) -> None:
         OOM_SCORE.write_text(request.oom_score)
     for number in request.ignored:
         signal.signal(number, signal.SIG_IGN)
+    signal.pthread_sigmask(signal.SIG_SETMASK, request.blocked)
     sys.stdin = sys.__stdin__ = open(0, closefd=False)  # noqa: SIM115  # The former one knows what the file was.
     sys.stdout.reconfigure(line_buffering=os.isatty(1))
     _show_in_proc(map(os.fsencode, request.words), map(b"=".join, request.environment.items()))
@@ -266,15 +284,19 @@ def _show_in_proc(words, variables) -> None:
 
 
 def _run(words: list[str]) -> None:
-    """Runs the module, and ends as Python does, but without freeing each object of all modules."""
-    module = _module(words)
-    sys.orig_argv, sys.argv = words, words[words.index(module) :]
+    """Runs the program, and ends as Python does, but without freeing each object of all modules."""
+    option, program, *arguments = _program(words)
+    sys.orig_argv, sys.argv = words, [option, *arguments]
     if words[1] != "-P":
         sys.path.insert(0, os.getcwd())
-    if not hasattr(sys.modules.get(module), "__path__"):
-        sys.modules.pop(module, None)
+    if not hasattr(sys.modules.get(program), "__path__"):
+        sys.modules.pop(program, None)
     try:
-        runpy.run_module(module, run_name="__main__", alter_sys=True)
+        if option == "-c":
+            sys.modules["__main__"] = main = types.ModuleType("__main__")
+            exec(program, vars(main))
+        else:
+            runpy.run_module(program, run_name="__main__", alter_sys=True)
         status = 0
     except SystemExit as end:
         if not isinstance(status := end.code or 0, int):

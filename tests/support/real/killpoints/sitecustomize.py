@@ -46,7 +46,7 @@ def watch(owner, name):
 
 if "corral.mount.guardian" in sys.orig_argv:
     reach("the start of a guardian", delay_s=3)
-else:
+elif "-c" not in sys.orig_argv:  # A mount only tries an import with that option.
     from corral.fuse.restart import takeover
     from corral.gfs.admin.pausing import Pausing
     from corral.gfs.admin.resuming import Resuming
