@@ -28,12 +28,17 @@ def _dying_after(function, name_of, reached):
     return call
 
 
+def run_once(reached):
+    """Runs the command of this process up to the first step that this open file does not list, and adds that step."""
+    Hosts.run = _dying_after(Hosts.run, lambda hosts, title, _: f"{hosts}: {title}", reached)
+    changing.change = _dying_after(changing.change, lambda _socket, _edit, summary: summary, reached)
+    main(prog_name="corral")
+
+
 if __name__ == "__main__":
     main.get_command(None, sys.argv[1])  # All runs share these imports.
     with tempfile.TemporaryFile("a+") as steps:
-        Hosts.run = _dying_after(Hosts.run, lambda hosts, title, _: f"{hosts}: {title}", steps)
-        changing.change = _dying_after(changing.change, lambda _socket, _edit, summary: summary, steps)
         while child := os.fork():
             if (status := os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])) != -signal.SIGKILL:
                 sys.exit(status)
-        main(prog_name="corral")
+        run_once(steps)

@@ -4,6 +4,7 @@ import json
 import mmap
 import os
 import re
+import signal
 import struct
 import subprocess
 import sys
@@ -14,10 +15,12 @@ import pytest
 from corral.base.causes import HELD
 from corral.deploy.disks.judgement import MARK_AT, mark
 from tests.integration.commands import CORRAL, Local, command
+from tests.integration.fuse_support import ROOT_DIRECTORY
+from tests.integration.pages import run_script
 from tests.integration.reused import clusters, local, up
 from tests.support import manual
 from tests.support.forms import sized
-from tests.support.killing import KILLED
+from tests.support.real.forked import FORKED
 from tests.support.real.stories import until
 
 __all__ = ["clusters", "local"]  # fixtures
@@ -37,6 +40,7 @@ print(flush=True)
 while os.preadv(image, [block], 0):
     time.sleep(0.01)
 """
+KILLED = "import sys, tests.support.killing as killing; killing.run_once(open(sys.argv.pop(), 'a+'))"
 OPENS = "import asyncio, corral, sys; asyncio.run(corral.open_filesystem(*sys.argv[1:]).__aenter__())"
 
 
@@ -219,7 +223,7 @@ def test_a_stopped_datastore_is_repaired_and_a_dead_one_keeps_no_other(local, tm
         file.write(bytes(17 * 4096))
     assert "corral gfs fsck" in refusal(local, "datastore", "start", "vms")
     command("gfs", "fsck", "--repair", "--undo", str(tmp_path / "undo"), luns["vms"], check=False)
-    program = [sys.executable, "-c", OPENS, luns["vms"], local.socket(1)]
+    program = [*FORKED, "-c", OPENS, luns["vms"], local.socket(1)]
     assert HELD in subprocess.run(program, capture_output=True, text=True, check=False).stderr, "GFS-148"
     assert f"is mounted on {HOSTS} of {HOSTS} hosts" in command("datastore", "start", "vms", local.dir).stdout
 
@@ -235,9 +239,12 @@ def test_a_stopped_datastore_is_repaired_and_a_dead_one_keeps_no_other(local, tm
 @on_several_hosts
 def test_each_command_is_killed_at_each_step_and_continued(local, tmp_path):
     def killed(*words: str) -> str:
-        done = subprocess.run([*KILLED, *words, local.dir], capture_output=True, text=True, timeout=400)
-        print(done.stderr)
-        assert done.stderr.count("killed after") >= 2, done.stderr
+        (steps := tmp_path / "steps").write_text("")
+        argv = [*FORKED, "-c", KILLED, *words, local.dir, steps]
+        options = {"cwd": ROOT_DIRECTORY, "capture_output": True, "text": True, "timeout": 120}
+        while (done := subprocess.run(argv, **options)).returncode == -signal.SIGKILL:
+            print(done.stderr)
+        assert steps.read_text().count("killed after") >= 2, done.stderr
         return done.stdout or done.stderr
 
     def mounted() -> int:
@@ -265,10 +272,7 @@ def test_each_command_is_killed_at_each_step_and_continued(local, tmp_path):
 @on_several_hosts
 def test_the_page_of_the_manual_works(local, tmp_path):
     (script,) = re.findall(r"```sh\n(.*?)```", manual.page("datastores.md").read_text(), re.DOTALL)
-    environment = os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
-    script = script.replace("--dir try", local.dir).replace("try/", f"{local.directory}/")
-    done = subprocess.run(["bash", "-ec", script], cwd=tmp_path, env=environment, capture_output=True, text=True)
-    assert done.returncode == 0, done.stderr
+    run_script(script.replace("--dir try", local.dir).replace("try/", f"{local.directory}/"), tmp_path)
 
 
 @on_several_hosts
