@@ -51,7 +51,8 @@ def start_programs(stack: ExitStack, layout: Layout, arguments: argparse.Namespa
             stack.enter_context(repeated(f"SQLite on node {node}", transfers, mount / "rows.db", node))
         if "fio" in arguments.programs:
             engine = ("libaio", "psync", "mmap")[node - 1]
-            stack.enter_context(repeated(f"fio {engine} on node {node}", command, fio(mount / engine, engine)))
+            argv = [*fio(mount / engine, engine), f"--size={arguments.fio_size}"]
+            stack.enter_context(repeated(f"fio {engine} on node {node}", command, argv))
         if arguments.fsx:
             argv = ["nice", str(arguments.fsx), "-q", "-N", "300", "-S", "{seed}", "-P", str(layout.root)]
             stack.enter_context(repeated(f"fsx on node {node}", command, [*argv, str(mount / f"fsx{node}")]))
@@ -63,6 +64,7 @@ def main() -> None:
     parser.add_argument("--node", type=int, choices=NODES, help="restart only this node")
     parser.add_argument("--detect", type=float, default=2.0)
     parser.add_argument("--programs", nargs="*", choices=("sqlite", "fio"), default=("sqlite", "fio"))
+    parser.add_argument("--fio-size", default="8M", help="each run of fio writes and checks a file of this size")
     parser.add_argument("--guest", action="store_true", help="run the guest of the demo on node 1")
     parser.add_argument("--fsx", type=Path, help="the program fsx of fstests")
     parser.add_argument("--postgres", type=Path, help="the directory with the programs of PostgreSQL")
