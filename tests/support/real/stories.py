@@ -28,15 +28,16 @@ TIMEOUT = 120.0  # seconds; a story that is well takes a fraction of it, also on
 
 
 def until(condition: Callable[[], Any], what: str, seconds: float = TIMEOUT) -> Any:
-    """A costly condition would occupy a processor, so the pause is four times as long as the look, up to 1 s."""
-    end = time.monotonic() + seconds
+    """A costly condition would occupy a processor, so the pause is four times as long as the look, up to 1 s. The
+    least pause grows from 0.05 to 0.25 s during a long wait."""
+    first = time.monotonic()
     while True:
         began = time.monotonic()
         found = condition()
         if found:
             return found
-        assert time.monotonic() < end, f"waited {seconds:g} s for {what}"
-        time.sleep(min(max(0.05, 4 * (time.monotonic() - began)), 1))
+        assert time.monotonic() < first + seconds, f"waited {seconds:g} s for {what}"
+        time.sleep(min(max(0.05, min((began - first) / 15, 0.25), 4 * (time.monotonic() - began)), 1))
 
 
 def parked_on(socket: Path | str) -> int:
