@@ -92,6 +92,8 @@ def _mountinfo(line: str) -> MountEntry | None:
 
 def unescape(text: str) -> str:
     """Each octal escape stands for one byte, so a character of UTF-8 may have several."""
+    if text.isascii() and "\\" not in text:
+        return text
     data = text.encode(errors="surrogateescape")
     data = re.sub(rb"\\([0-7]{3})", lambda match: bytes([int(match[1], 8) & 0xFF]), data)
     return data.decode(errors="surrogateescape")

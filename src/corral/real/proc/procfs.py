@@ -18,10 +18,16 @@ def pids() -> list[int]:
 
 
 def name_of(thread: int) -> bytes:
-    """Returns the name that `ps` shows, or b"" if the thread has ended."""
-    with suppress(OSError):
-        return Path(f"/proc/{thread}/comm").read_bytes().removesuffix(b"\n")
-    return b""
+    """Returns the name that `ps` shows, or b"" if the thread has ended. Searches call this for every process, so it
+    makes no file object."""
+    try:
+        fd = os.open(f"/proc/{thread}/comm", os.O_RDONLY)
+        try:
+            return os.read(fd, 256).removesuffix(b"\n")
+        finally:
+            os.close(fd)
+    except OSError:
+        return b""
 
 
 def command_of(pid: int) -> list[bytes]:
