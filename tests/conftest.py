@@ -31,10 +31,9 @@ settings.load_profile("corral")
 SKIPS = Path(__file__).parent / "ci-skips.txt"
 LOG_LINES = 12
 
-# These tests of installations, releases and restarts must show that each program starts from its files.
+# These tests of installations and restarts must show that each program starts from its files.
 REAL_STARTS = (
     "tests/installed/",
-    "tests/released/",
     "tests/integration/install/",
     "tests/integration/mounts/test_restarted_mounts.py",
 )

@@ -225,7 +225,7 @@ def test_a_machine_installs_itself_with_a_token(local, tmp_path):  # noqa: F811
         pytest.skip(why)
     (tmp_path / "machine").mkdir()
     own = ["unshare", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc", "sh", "-ec", MACHINE, "sh"]
-    argv = [*own, tmp_path / "machine", Path(sys.executable).with_name("corral"), builds.tree(pure=True)]
+    argv = [*own, tmp_path / "machine", Path(sys.executable).with_name("corral"), builds.tree()]
     done = subprocess.run(
         argv, input=token_for(local, "beta"), capture_output=True, text=True, timeout=180, check=False
     )

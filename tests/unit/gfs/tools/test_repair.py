@@ -39,8 +39,9 @@ def repair(m: Mounted, **options) -> check.Report:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (4, 6, 8, 13, 33, 1015))])
+@pytest.mark.parametrize("seed", [1, 4, pytest.param(6, marks=pytest.mark.interpreted), 8, 13, 33, 1015])
 def test_random_damage(seed: int) -> None:
+    """Seed 6 parks extents, which needs a patch of compiled code."""
     wrecks.run(seed)
 
 
