@@ -14,14 +14,14 @@ import msgspec
 from corral.base.errors import ClusterError
 from corral.base.reservations import Reservation, Unsupported
 from corral.deploy.disks.samples import Text
-from corral.gfs.disk.device import Device
-from corral.gfs.disk.superblock import MountRefused
-from corral.gfs.disk.superblock import read as read_superblock
-from corral.real import watchdog
 from corral.real.disk import layers
 from corral.real.disk.blockdevices import SYSFS, attribute, device_at, device_number
-from corral.real.disk.reservations import RealUnit, RealUnits, trial
-from corral.real.world import RealWorld
+lazy from corral.gfs.disk.device import Device
+lazy from corral.gfs.disk.superblock import MountRefused
+lazy from corral.gfs.disk.superblock import read as read_superblock
+lazy from corral.real import watchdog
+lazy from corral.real.disk.reservations import RealUnit, RealUnits, trial
+lazy from corral.real.world import RealWorld
 
 SECONDS: Final = 60.0  # All actions of one call must end within this time.
 SECTOR: Final = 512  # sysfs gives sizes in this unit.

@@ -10,19 +10,19 @@ from msgspec.structs import replace
 from corral.base.time import to_seconds
 from corral.config.datastores import DatastoreConfig
 from corral.config.schema import DISK_TIMEOUT_NS, ClusterConfig
-from corral.corrald import fstab
-from corral.deploy.adapters import platforms, probe
-from corral.deploy.disks import check, reservations
 from corral.deploy.disks.findings import Finding, Level
 from corral.deploy.disks.reservations import Action, Report
 from corral.deploy.disks.samples import Sample, Text
 from corral.deploy.facts import Facts, mount_problems
-from corral.deploy.steps import lun
 from corral.fence.key import Key, cluster_tag
-from corral.mount.control import silent
 from corral.real.disk.blockdevices import device_number
-from corral.real.disk.reservations import RealUnits
 from corral.real.installation import DEFAULT_SOCKET, local_node_of
+lazy from corral.corrald import fstab
+lazy from corral.deploy.adapters import platforms, probe
+lazy from corral.deploy.disks import check, reservations
+lazy from corral.deploy.steps import lun
+lazy from corral.mount.control import silent
+lazy from corral.real.disk.reservations import RealUnits
 
 # The judgement, the mark and the trial of reservations decide about these findings of `corral gfs check-device`.
 DECIDED_ELSEWHERE: Final = frozenset({"SAME_DISK", "LAYERS", "LABEL", "RESERVATIONS", "SAME_KEYS", "KEYS", "FENCING"})

@@ -16,12 +16,12 @@ from corral.config.datastores import DatastoreConfig
 from corral.deploy.disks import reservations
 from corral.deploy.disks.reservations import Action, Report
 from corral.deploy.disks.samples import Sample, Text
-from corral.deploy.steps import inspection, lun, takeover
+from corral.deploy.steps import inspection, takeover
 from corral.deploy.steps.inspection import Inspection
 from corral.deploy.steps.takeover import TakenOver
 lazy from corral.deploy import changing
 lazy from corral.deploy.shares import Share
-lazy from corral.deploy.steps import member, mounts, protection
+lazy from corral.deploy.steps import lun, member, mounts, protection
 
 
 class Place:

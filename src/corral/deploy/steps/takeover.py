@@ -15,18 +15,18 @@ from corral.base.errors import ClusterError
 from corral.base.reservations import Unsupported
 from corral.base.troubles import refuse
 from corral.config.schema import ClusterConfig, load
-from corral.corrald import fstab
 from corral.deploy.disks import reservations
 from corral.deploy.disks.judgement import table_of
 from corral.deploy.disks.keys import through_any_path
 from corral.deploy.disks.samples import Text
-from corral.deploy.steps import lun
 from corral.fence.key import Key, cluster_tag
-from corral.mount import control
 from corral.real.disk.blockdevices import device_number
-from corral.real.disk.reservations import RealUnit, RealUnits, trial
 from corral.real.formerclusters import former_clusters
 from corral.real.installation import CONFIGURATION
+lazy from corral.corrald import fstab
+lazy from corral.deploy.steps import lun
+lazy from corral.mount import control
+lazy from corral.real.disk.reservations import RealUnit, RealUnits, trial
 
 AT_ONCE: Final = 8  # Each LUN that was mounted is watched for some 20 s, and a dead one takes longer.
 
