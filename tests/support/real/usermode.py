@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import shlex
 import shutil
 import signal
 import subprocess
@@ -14,6 +15,7 @@ from tests.support import builds
 
 ROOT = Path(__file__).parents[3]
 KERNEL = "linux.uml"
+NO_RAID = "initcall_blacklist=raid6_select_algo"  # It would measure the algorithms of RAID 6 for a second.
 MEMORY = "192M"
 MEMORY_DIRECTORY = Path("/dev/shm")  # the guest's memory is a file here
 PATH = "/usr/sbin:/usr/bin:/sbin:/bin"
@@ -30,7 +32,7 @@ def kernel(guest: int) -> list[str]:
     has_amx = " amx_tile" in Path("/proc/cpuinfo").read_text()
     libraries = (builds.library(f"tests/support/real/{name}.c") for name in ["interrupts", *["registers"] * has_amx])
     preload = ["env", f"LD_PRELOAD={':'.join(map(str, libraries))}"]
-    return ["taskset", "--cpu-list", str(processor), *preload, shutil.which(KERNEL, path=PATH) or KERNEL]
+    return ["taskset", "--cpu-list", str(processor), *preload, shutil.which(KERNEL, path=PATH) or KERNEL, NO_RAID]
 
 
 def _run(command: list[str], directory: Path, seconds: float, **variables: str) -> tuple[int, str]:
@@ -52,7 +54,8 @@ def _run(command: list[str], directory: Path, seconds: float, **variables: str) 
 def boot(directory: Path, script: str, seconds: float, *options: str) -> str:
     """Runs a shell script as the init of a guest, whose root is this machine's, read only. Returns what it printed."""
     init = directory / "init.sh"
-    init.write_text(f"#!/bin/sh\nexport PATH={PATH}\n{script}\npoweroff -f\n")
+    pages = builds.library("tests/support/real/pages.c")
+    init.write_text(f"#!/bin/sh\nexport PATH={PATH} LD_PRELOAD={shlex.quote(str(pages))}\n{script}\npoweroff -f\n")
     init.chmod(0o700)
     command = [
         *(*kernel(1), *options, "quiet", "noreboot", "con=null"),

@@ -187,7 +187,7 @@ def make_system(directory: Path, shape: Shape, guest: int) -> None:
     if guest != TARGET:
         files |= node_files(directory, shape, guest)
         links |= node_links(shape, guest)
-        shutil.copy(builds.library("tests/support/san/pages.c"), upper / "etc/rig/pages.so")
+        shutil.copy(builds.library("tests/support/real/pages.c"), upper / "etc/rig/pages.so")
     for name in (*files, *links):
         (upper / name).parent.mkdir(parents=True, exist_ok=True)
     for name, text in files.items():
