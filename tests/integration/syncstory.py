@@ -104,12 +104,11 @@ class Host:
     """Node 1 has the mount, and node 2 only its vote."""
 
     def __init__(self, directory: Path) -> None:
-        self.nodes = Mounted(directory, nodes=2, size=100 << 20, detect=DETECT, options="noidlecommit")
+        self.nodes = Mounted(directory, nodes=2, detect=DETECT, options="noidlecommit")
         for node in (1, 2):
             self.nodes.start(node)
         self.nodes.cluster.wait_ready((1, 2), START_SECONDS)
-        self.nodes.restore()
-        self.nodes.cluster.mounts.unmount(2)
+        images.mkfs(self.nodes.layout.disk, 100 << 20, cluster="local", name="home", journals=2, tell=print)
         self.path = self.nodes.mount(1)
         self.root = -1
         self.mount()
