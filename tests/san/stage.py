@@ -32,6 +32,7 @@ class Options(NamedTuple):
     source: Path | None = None  # a tree
     ocfs2: bool = False
     cuts: int = 2
+    pause: float = 1  # A writer waits at least so many seconds between two records.
 
 
 class Stage:
@@ -41,7 +42,7 @@ class Stage:
         self.rig = Rig.up(directory, setup.shape)
         self.array = Array(self.rig)
         self.nodes = set(setup.shape.node_numbers)
-        self.writers = Writers(self.rig, setup.luns, setup.pause)
+        self.writers = Writers(self.rig, setup.luns, max(setup.pause, options.pause))
         self.corral = Corral(self.rig, setup, options.timers, options.source)
         self.system = Ocfs2(self.rig) if options.ocfs2 else self.corral
         self.began = 0.0
@@ -78,7 +79,7 @@ class Stage:
 
     def wait_stopped(self, node: int, lun: int = 1) -> None:
         def stopped() -> bool:
-            since = time.time() - self.setup.pause - STOPPED_SECONDS
+            since = time.time() - self.writers.pause - STOPPED_SECONDS
             return not records.acknowledged(self.writers.attempts(lun, [node], since))
 
         wait_for(f"the writers of node {node} to stop", stopped)

@@ -41,7 +41,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.skipif(bool(missin
 @pytest.fixture(scope="module")
 def stages(tmp_path_factory):
     require_guests(tmp_path_factory.mktemp("trial"))
-    made = Stages(tmp_path_factory.mktemp("san"), Options(SHORT, cuts=sized(1, 2)))
+    made = Stages(tmp_path_factory.mktemp("san"), Options(SHORT, cuts=sized(1, 2), pause=sized(2, 1)))
     yield made
     made.close()
 
