@@ -3,10 +3,12 @@
 import re
 import shutil
 import subprocess
+from importlib.util import cache_from_source
 from pathlib import Path
 
 import pytest
 
+from corral.deploy.trees.manifest import LIBRARY
 from tests.support import builds
 from tests.support.emptydebian import SECONDS, Machine, empty, kept_files, run, virtual_environment
 from tests.support.forms import LONG, sized
@@ -49,8 +51,26 @@ def machine(empty: Machine, before: set[str], package: Path) -> Machine:
     return empty
 
 
-def test_lintian_finds_no_error(package: Path) -> None:
-    """Half of its checks cannot report an error, so they need not run."""
+def with_few_modules(package: Path, directory: Path) -> Path:
+    """Returns a copy of the package without most modules of Python and their bytecode. It keeps those that are scripts,
+    and those directly in the package of corral. Of the stubs that load the compiled engines, it keeps these too."""
+    run("dpkg-deb", "--raw-extract", package, root := directory / "root")
+    library = root / "usr/lib/corral" / LIBRARY
+    for source in list(library.rglob("*.py")):
+        if source.parent != library / "site-packages/corral" and not source.read_bytes().startswith(b"#!"):
+            stubs = source.parent.glob(f"{source.stem}.*.so") if "site-packages/corral/" in str(source) else ()
+            for path in (source, Path(cache_from_source(source)), *stubs):
+                path.unlink()
+    lines = (sums := root / "DEBIAN/md5sums").read_text().splitlines(keepends=True)
+    sums.write_text("".join(line for line in lines if (root / line.split(maxsplit=1)[1].strip()).exists()))
+    run("find", library, "-type", "d", "-empty", "-delete")
+    run("dpkg-deb", "-Zgzip", "-z1", "--build", root, directory / package.name)
+    return directory / package.name
+
+
+def test_lintian_finds_no_error(package: Path, tmp_path: Path) -> None:
+    """Half of its checks cannot report an error, so they need not run. The others take their time for each file."""
+    package = package if LONG else with_few_modules(package, tmp_path)
     tags = [path.read_text() for path in Path("/usr/share/lintian/tags").rglob("*.tag")]
     checks = {name for tag in tags if "Severity: error" in tag for name in re.findall(r"(?m)^Check: (\S+)", tag)}
     assert "documentation/manual" in checks
