@@ -18,6 +18,12 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]  # A test may have to
 ROOT = Path(__file__).parents[2]
 SECONDS = 900
 LAZY = sized({"PIP_COMPILE": "0"}, {})  # Only the modules that a test imports get bytecode.
+DEMO_PROGRAMS = (
+    "corral.localcluster.demo.story",
+    "corral.localcluster.demo.worker",
+    "corral.mount.guardian",
+    "corral.mount.process",
+)
 
 
 def run(*command: object, cwd: Path, **variables: str) -> str:
@@ -40,10 +46,10 @@ def install(directory: Path, source: object, **variables: str) -> Path:
     return commands
 
 
-def check(commands: Path, directory: Path, *, compiled: bool, demo: bool = LONG) -> None:
+def check(commands: Path, directory: Path, *, compiled: bool) -> None:
     found = run(commands / "python", "-c", "import corral; print(corral.compiled(), corral.__file__)", cwd=directory)
     assert found.startswith(f"{compiled} {commands.parent}/lib/")
-    if demo:
+    if LONG:
         run(commands / "corral", "demo", "--quick", cwd=directory)
     else:
         check_a_node(commands / "corral", directory)
@@ -76,33 +82,41 @@ def test_from_a_git_url(tmp_path: Path) -> None:
 
 @pytest.mark.xdist_group("compiled")
 def test_from_a_wheel(tmp_path: Path) -> None:
-    compiled = corral_build.may_compile()
-    check(install(tmp_path, builds.wheel()), tmp_path, compiled=compiled, demo=True)
+    """test_tree.py always runs the demo with this wheel, but a tree also has the optional libraries."""
+    commands, compiled = install(tmp_path, builds.wheel(), **LAZY), corral_build.may_compile()
+    run(commands / "python", "-c", f"import {', '.join(DEMO_PROGRAMS)}", cwd=tmp_path)
+    check(commands, tmp_path, compiled=compiled)
     if not compiled:
         pytest.skip("installed in pure Python; the engines were not compiled, because a C compiler is missing")
 
 
-@pytest.fixture
-def clone(tmp_path: Path) -> Path:
+def clone_into(directory: Path) -> Path:
     """Builds here must not contain files that only the working tree has."""
-    run("git", "clone", "--quiet", ROOT, tmp_path / "clone", cwd=tmp_path)
-    return tmp_path / "clone"
+    run("git", "clone", "--quiet", ROOT, directory / "clone", cwd=directory)
+    return directory / "clone"
 
 
 @pytest.mark.xdist_group("pure")
-def test_from_a_source_archive_in_pure_python(tmp_path: Path, clone: Path) -> None:
-    run(sys.executable, "-m", "build", "--sdist", "--outdir", tmp_path, clone, cwd=tmp_path, **LAZY)
+def test_from_a_source_archive_in_pure_python(tmp_path: Path) -> None:
+    run(sys.executable, "-m", "build", "--sdist", "--outdir", tmp_path, clone_into(tmp_path), cwd=tmp_path, **LAZY)
     (archive,) = tmp_path.glob("corral-*.tar.gz")
     check_the_commit(tmp_path, archive)
 
 
-@pytest.mark.xdist_group("pure")
-def test_a_wheel_contains_no_module_of_an_earlier_build(tmp_path: Path, clone: Path) -> None:
+@pytest.fixture(scope="module")
+def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Returns a wheel in pure Python, from a clone in which an earlier build has left a module."""
+    clone = clone_into(directory := tmp_path_factory.mktemp("wheel"))
     earlier = clone / "build" / "lib" / "corral" / "earlier.py"
     earlier.parent.mkdir(parents=True)
     earlier.touch()
-    run(sys.executable, "-m", "pip", "wheel", "--quiet", "--no-deps", clone, cwd=tmp_path, CORRAL_PURE="1", **LAZY)
-    (wheel,) = tmp_path.glob("corral-*.whl")
+    run(sys.executable, "-m", "pip", "wheel", "--quiet", "--no-deps", clone, cwd=directory, CORRAL_PURE="1", **LAZY)
+    (built,) = directory.glob("corral-*.whl")
+    return built
+
+
+@pytest.mark.xdist_group("pure")
+def test_a_wheel_contains_no_module_of_an_earlier_build(wheel: Path) -> None:
     names = ZipFile(wheel).namelist()
     assert "corral/__init__.py" in names
     assert "corral/earlier.py" not in names
@@ -110,11 +124,13 @@ def test_a_wheel_contains_no_module_of_an_earlier_build(tmp_path: Path, clone: P
 
 @pytest.mark.xdist_group("pure")
 @pytest.mark.parametrize(("tool", "command"), [("pipx", ["install"]), ("uv", ["tool", "install"])])
-def test_as_a_program_with_an_environment_of_its_own(tmp_path: Path, tool: str, command: list[str]) -> None:
+def test_as_a_program_with_an_environment_of_its_own(
+    tmp_path: Path, wheel: Path, tool: str, command: list[str]
+) -> None:
     places = {
         variable: str(tmp_path / variable)
         for variable in ("PIPX_HOME", "PIPX_BIN_DIR", "UV_TOOL_DIR", "UV_TOOL_BIN_DIR", "UV_CACHE_DIR")
     }
-    run(install(tmp_path, tool, **LAZY) / tool, *command, builds.wheel(pure=True), cwd=tmp_path, **places, **LAZY)
+    run(install(tmp_path, tool, **LAZY) / tool, *command, wheel, cwd=tmp_path, **places, **LAZY)
     (corral,) = (place / "corral" for place in tmp_path.glob("*_BIN_DIR"))
     check_a_node(corral, tmp_path)

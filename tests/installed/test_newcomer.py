@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.builds import ROOT
+from tests.support.forms import sized
 
 pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.fuse, pytest.mark.timeout(1800)]
 
@@ -34,6 +35,7 @@ def test_the_example_the_demo_and_the_tests_of_mounts_need_no_root() -> None:
         subprocess.run(["chown", "-R", f"{USER}:{USER}", home], check=True)
         Path(home, "dev").mkdir()
         kept = {name: value for name, value in os.environ.items() if re.match(r"(?i)PIP_|\w+_proxy$", name)}
+        kept |= sized({"PIP_COMPILE": "0"}, {})  # Only the modules that the commands import get bytecode.
         done = subprocess.run(
             [*CONTAINED, "sh", "-c", OPEN_FUSE, f"{home}/dev", *AS_USER, "bash", "-ec", f"{script}\nexit"],
             cwd=f"{home}/corral",
