@@ -17,6 +17,7 @@ import subprocess
 import sys
 import tarfile
 import tempfile
+import time
 from collections.abc import Callable
 from functools import partial
 from importlib import metadata
@@ -28,9 +29,11 @@ from corral.base.errors import ClusterError
 from corral.deploy import trees
 from corral.deploy.adapters.shell import Here
 from corral.deploy.trees.provision import Search, wants_pure
+from tests.support.forms import sized
 
 ROOT = Path(__file__).parents[2]
 KEPT = ROOT / "dist/tested"
+CACHE = Path.home() / ".cache/corral-tests"  # It has what does not depend on the working tree.
 WHEEL_SOURCES = ("src", "pyproject.toml", "setup.py", "corral_build.py", "MANIFEST.in", "README.md", "LICENSE")
 TREE_SOURCES = (*WHEEL_SOURCES, "docs", "CHANGELOG.md")
 DEBIAN_SOURCES = (*TREE_SOURCES, "debian")
@@ -43,12 +46,17 @@ vars(os).update(memfd_create=memfd_create, copy_file_range=copy_file_range)
 vars(signal).update(pidfd_send_signal=pidfd_send_signal)
 """
 DEBIAN_TOOLS = ("dpkg-buildpackage", "dh", "lintian", "mmdebstrap")
+PACKER = sized("gzip", "xz")
 
 
 def _environment() -> dict[str, str]:
     """Returns the environment of a build. It names the cache, because debhelper changes the home directory."""
     cache = {"CCACHE_DIR": str(Path.home() / ".cache/ccache"), "CCACHE_NOHASHDIR": "1"}
-    packing = {"DEB_BUILD_OPTIONS": "noautodbgsym", "DPKG_DEB_COMPRESSOR_LEVEL": "1"}
+    packing = {
+        "DEB_BUILD_OPTIONS": "noautodbgsym",
+        "DPKG_DEB_COMPRESSOR_TYPE": PACKER,
+        "DPKG_DEB_COMPRESSOR_LEVEL": "1",
+    }
     tools = {"PIP_COMPILE": "0"}  # A build imports a small part of the packages that pip installs for it.
     return cache | packing | tools | os.environ | {"PATH": f"/usr/lib/ccache:{os.environ['PATH']}"}
 
@@ -58,18 +66,20 @@ def _files(*places: str) -> list[str]:
     return [name for name in subprocess.check_output(command, text=True).splitlines() if (ROOT / name).exists()]
 
 
-def _place(kind: str, sources: list[str], options: str) -> Path:
+def _digest(sources: list[str], options: str) -> str:
     digest = hashlib.sha256((sys.version + options).encode())
     for name in sources:
         digest.update(name.encode() + hashlib.sha256((ROOT / name).read_bytes()).digest())
-    return KEPT / kind / digest.hexdigest()[:16]
+    return digest.hexdigest()[:16]
 
 
-def _built(kind: str, sources: list[str], build: Callable[[str], object], suffix: str, options: str = "") -> Path:
+def _built(
+    kind: str, sources: list[str], build: Callable[[str], object], suffix: str, options: str = "", home: Path = KEPT
+) -> Path:
     """Returns the file with this suffix that `build` writes into a directory. A second caller waits for the first."""
-    kept = _place(kind, sources, options)
-    KEPT.mkdir(parents=True, exist_ok=True)
-    with (KEPT / f"{kind}.lock").open("w") as lock:
+    kept = home / kind / _digest(sources, options)
+    home.mkdir(parents=True, exist_ok=True)
+    with (home / f"{kind}.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not kept.exists():
             shutil.rmtree(kept.parent, ignore_errors=True)
@@ -85,10 +95,9 @@ def _build_wheel(source: str, directory: str, *, pure: bool) -> None:
     subprocess.run([*pip, "wheel", "--no-deps", "--wheel-dir", directory, source], env=environment, check=True)
 
 
-def wheel(*, pure: bool = False) -> Path:
-    """Returns a wheel whose engines are compiled, unless `pure` is set or this machine has no C compiler."""
-    sources = _files(*WHEEL_SOURCES)
-    pure = pure or wants_pure()
+def wheel() -> Path:
+    """Returns a wheel whose engines are compiled, unless CORRAL_PURE is set or this machine has no C compiler."""
+    sources, pure = _files(*WHEEL_SOURCES), wants_pure()
 
     def build(directory: str) -> None:
         with tempfile.TemporaryDirectory(prefix="corral-wheel-") as tree:
@@ -172,25 +181,15 @@ def library(source: str) -> Path:
     return _built(Path(source).stem, [source], build, ".so")
 
 
-def empty_debian(*arguments: str) -> Path:
-    """Returns an archive of the Debian that mmdebstrap makes of these arguments."""
-
-    def build(directory: str) -> None:
-        os.makedirs(directory)
-        subprocess.run(["mmdebstrap", "--quiet", *arguments, f"{directory}/root.tar"], check=True)
-
-    return _built("empty", ["tests/support/emptydebian.py"], build, ".tar")
-
-
 def debian_root(kind: str, *arguments: str) -> Path:
-    """Returns an archive of the Debian that mmdebstrap makes of these arguments, and builds it again if they change."""
+    """Returns an archive of the Debian that mmdebstrap makes of these arguments. It is built again in each week."""
 
     def build(directory: str) -> None:
         os.makedirs(directory)
         command = "unshare", "--mount", "mmdebstrap", "--quiet", *arguments, f"{directory}/root.tar"
         subprocess.run(command, check=True)
 
-    return _built(kind, [], build, ".tar", " ".join(arguments))
+    return _built(kind, [], build, ".tar", " ".join([*arguments, time.strftime("%G %V")]), CACHE)
 
 
 def made_by(module: str, kind: str, build: Callable[[str], object], suffix: str) -> Path:
@@ -256,7 +255,7 @@ def oldest_python() -> str:
     """Returns a Python 3.9, on which the files must run that a command sends to a host."""
     if not shutil.which("micromamba"):
         raise SkipTest("needs micromamba, which installs Python 3.9")
-    place = Path.home() / ".cache/corral-tests/python3.9"
+    place = CACHE / "python3.9"
     place.parent.mkdir(parents=True, exist_ok=True)
     with place.with_name("lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
@@ -278,8 +277,8 @@ def debian() -> Path:
         Path(directory).parent.mkdir(exist_ok=True)
         subprocess.run([sys.executable, ROOT / "debian/build.py", directory, tree()], env=_environment(), check=True)
 
-    return _built("debian", _files(*DEBIAN_SOURCES), build, ".deb")
+    return _built("debian", _files(*DEBIAN_SOURCES), build, ".deb", PACKER)
 
 
 if __name__ == "__main__":
-    print(installed_wheel(), wheel(pure=True), tree(), *([debian()] if can_build_debian() else []), sep="\n")
+    print(installed_wheel(), tree(), *([debian()] if can_build_debian() else []), sep="\n")

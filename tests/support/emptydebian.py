@@ -56,7 +56,7 @@ class Machine:
 @pytest.fixture(scope="module")
 def empty() -> Iterator[Machine]:
     release = platform.freedesktop_os_release()["VERSION_CODENAME"]
-    archive = builds.empty_debian("--variant=apt", "--skip=cleanup/apt", f"--include={PACKAGES}", release)
+    archive = builds.debian_root("empty", "--variant=apt", "--skip=cleanup/apt", f"--include={PACKAGES}", release)
     with tempfile.TemporaryDirectory(prefix="corral-debian-") as directory:
         run("tar", "--numeric-owner", "-C", directory, "-xf", archive)
         yield Machine(Path(directory))
