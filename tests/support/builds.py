@@ -2,8 +2,8 @@
 
     python -m tests.support.builds      builds those that take minutes
 
-A build writes into its tree, so it gets a copy. The results are kept in `dist/tested`. With ccache, a change outside
-the compiled modules needs no new compilation of their C.
+A build writes into its tree, so it gets a copy. The results are kept in `dist/tested`, and the roots of Debian in the
+user's cache. With ccache, a change outside the compiled modules needs no new compilation of their C.
 """
 
 import compileall
