@@ -119,9 +119,9 @@ def installed_wheel() -> Path:
     return _built("installed", _files(*WHEEL_SOURCES), install, "site", str(wants_pure()))
 
 
-def tree(*, pure: bool = False) -> Path:
+def tree() -> Path:
     """Returns the file of a tree. A compiled one gets the engines of `wheel`, so nothing is compiled twice."""
-    pure = pure or wants_pure()
+    pure = wants_pure()
 
     def build(directory: str) -> None:
         os.makedirs(directory)
@@ -226,18 +226,18 @@ def released_debian(commit: str) -> Path:
     return _built(f"debian-{commit}", [], build, ".deb")
 
 
-def for_operator(directory: Path, *, pure: bool = False) -> list[str]:
+def for_operator(directory: Path) -> list[str]:
     """Returns the variables with which a command of an operator finds `tree` in its cache, which is made in that
     directory. The network of an operator does not reach the package index, which a build needs. The command runs from
     the sources, because the tree is named by their digest."""
-    file = tree(pure=pure)
+    file = tree()
     with tarfile.open(file) as archive:  # `manifest_of` would read the whole file.
         manifest = next(archive.extractfile(each) for each in archive if each.name.endswith("tree.json"))
         place = directory / "cache/corral/trees" / json.load(manifest)["digest"]
     if not place.exists():
         place.mkdir(parents=True)
         (place / file.name).symlink_to(file)
-    return [f"XDG_CACHE_HOME={directory}/cache", f"CORRAL_PURE={int(pure or wants_pure())}", "PYTHONPATH="]
+    return [f"XDG_CACHE_HOME={directory}/cache", f"CORRAL_PURE={int(wants_pure())}", "PYTHONPATH="]
 
 
 def debian_files(*packages: str) -> Path:
