@@ -261,7 +261,7 @@ class Machines:
         archive = builds.released_environment(release).read_bytes() if release else plain_tree()
         for name in names:
             self.run(name, "mkdir /opt/corral && ln -sf /opt/corral/bin/corral /usr/local/bin")
-            prefix = f"/proc/{self._running[name][0].pid}/root{self._directory}/{name}/root/opt/corral"
+            prefix = Path(f"/proc/{self._running[name][0].pid}/root{self._directory}", name, "root", "opt/corral")
             subprocess.run(["tar", "-C", prefix, "-xf", "-"], input=archive, check=True)
 
     def close(self) -> None:
