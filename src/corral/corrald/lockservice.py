@@ -14,7 +14,7 @@ import sys
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import Final, final
+from typing import Any, Final, final
 
 from corral.api.dlm import IV, Completion, LockWaits
 from corral.base.errors import ClusterError, ConfigurationError, PeerError
@@ -89,7 +89,9 @@ class HostedLockspace:
         self.native.changed = self._changed
         self.native.lost = self._lost
         self.native.met_mount = partial(service.met_mount, self)
-        self.opening: Final = service.world.spawn(self._open(service.leaving.get(name)), f"join lockspace {name}")
+        self.is_refused = False  # Its join has failed, but it may still be leaving its group.
+        earlier = refused.opening if (refused := service.spaces.get(name)) else service.leaving.get(name)
+        self.opening: Final[asyncio.Task[str]] = service.world.spawn(self._open(earlier), f"join lockspace {name}")
         # Dlm client number -> (connection, the connection's number for the space).
         self.users: dict[int, tuple[Client, int]] = {}
         self.releasing = False  # this node leaves, so requests of clients are ignored
@@ -97,7 +99,7 @@ class HostedLockspace:
         self.query_turn: Final = asyncio.Lock()
         self._unused: Final = asyncio.Event()
 
-    async def _open(self, leaving: asyncio.Future[None] | None) -> str:
+    async def _open(self, leaving: asyncio.Future[Any] | None) -> str:
         """Returns the reason if the join fails, and an empty text once it has succeeded. `leaving`: the departure of
         this process from an earlier lockspace of that name, which has to end first."""
         if leaving is not None:
@@ -186,6 +188,7 @@ class HostedLockspace:
                 client.send(SpaceSuspended(number, self.native.suspended))
 
     def _lost(self, reason: str) -> None:
+        self.is_refused |= not self.opening.done()
         for _, (client, number) in sorted(self.users.items()):
             client.send(SpaceGone(number, reason))
 
@@ -512,7 +515,7 @@ class LockService:
             return SERVICE_ENDS
         if unprivileged is not None and name in self.filesystems:
             return is_filesystem(name)
-        if space is None:
+        if space is None or space.is_refused:
             if len(self.spaces) >= SPACES_MAX:
                 return f"this node has {SPACES_MAX} lockspaces open; close one first"
             shares = Shares(SPACES_MAX, (each.creator for each in self.spaces.values()))

@@ -98,6 +98,16 @@ async def refusal_of(call: Awaitable[object]) -> str:
     return str(refusal.value)
 
 
+def test_a_lockspace_opens_at_once_after_the_refusal_of_another_value_size() -> None:
+    async def body(cluster: Shared) -> None:
+        await cluster.space(ROOT_USER, 1, size=64)
+        second = await cluster.connect(ROOT_USER, 2)
+        assert "64 bytes on node 1, not 32" in await refusal_of(second.lockspace("work"))
+        assert await status_of(await second.lockspace("work", value_size=64), Request("lock", b"a", EX)) == 0
+
+    run(body)
+
+
 # --- the lockspace of a filesystem -----------------------------------------------------------------------------------
 
 
