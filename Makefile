@@ -72,8 +72,10 @@ test-nodes: $(STAMP)
 test-slow: $(STAMP)  ## the slow tests of the engines: simulations, planted bugs, fuzzing, costs
 	$(PYTEST) -n 2 --dist worksteal --timeout 3600 -m "slow$(NOT_WHEEL)" $(ENGINES)
 
-test-rare: $(STAMP)  ## the slow tests with Linux's DLM and TIPC, and with guestmount; they seldom change, so continuous integration leaves them out
+test-rare: $(STAMP)  ## what continuous integration leaves out: Linux's DLM and TIPC, guestmount, and the tests with the marker `rare`
 	$(PYTEST) -n 2 --dist worksteal -m slow $(KERNELS)
+	$(PYTEST) -n 2 --dist loadgroup --timeout 1800 -m rare tests/san tests/installed
+	$(PYTEST) -n 3 --dist loadfile --no-loadscope-reorder --compiled-programs -m rare $(PROCESSES)
 
 .PHONY: test-clones test-direct
 test-direct: $(STAMP)  ## direct requests beside clones, kills and losses of power, judged by a model (root): MINUTES=30 [SEED=n]
@@ -84,7 +86,7 @@ test-clones: $(STAMP)  ## two hosts clone the growing image of a guest, on this 
 
 # These tests wait for more than half of their time, so two at once would leave a processor idle.
 test-clusters: $(STAMP)  ## the slow tests with real processes: rolling upgrades, partitions, the demo, other clusters, ssh, Chromium, Prometheus, fsspec, tooz
-	$(PYTEST) -n 3 --dist loadfile --no-loadscope-reorder --compiled-programs -m slow $(PROCESSES)
+	$(PYTEST) -n 3 --dist loadfile --no-loadscope-reorder --compiled-programs -m "slow and not rare" $(PROCESSES)
 
 test-year: $(STAMP)  ## all features at once under two troubles at a time, judged by a model (root): MINUTES=60 [SEED=n]
 	$(BIN)/python -m tests.year --minutes $(MINUTES) $(if $(filter-out file,$(origin SEED)),--seed $(SEED))
@@ -92,8 +94,8 @@ test-year: $(STAMP)  ## all features at once under two troubles at a time, judge
 test-repair: $(STAMP)  ## aged filesystems are damaged at random, repaired, and compared with a model: SECONDS=600 [SEED=n]
 	$(BIN)/python -m tests.support.gfs.wrecks $(SECONDS) $(if $(filter-out file,$(origin SEED)),$(SEED))
 
-test-san: $(STAMP)  ## two clusters of two nodes with their own kernels on an iSCSI LUN, under the main faults (root)
-	$(PYTEST) -n 2 --dist loadgroup --timeout 1800 tests/san
+test-san: $(STAMP)  ## two nodes with their own kernels on an iSCSI LUN, under the main faults (root)
+	$(PYTEST) -n 2 --dist loadgroup --timeout 1800 -m "not rare" tests/san
 
 test-san-all: $(STAMP)  ## every fault of a SAN at the default timers, with results in dist/san.jsonl (root; hours): [ONLY='three/*/replay'] [OPTIONS='--short --cuts 10']
 	set -f; $(BIN)/python -m tests.san $(OPTIONS) $(ONLY)
@@ -121,7 +123,7 @@ test-wheel-nodes test-wheel-engines: $(STAMP)
 	$(BIN)/python -m tests.compiled $(@:test-wheel%=--short%)
 
 test-installed: $(STAMP)  ## corral installed from a git URL, a wheel, a source archive, a tree, the Debian package and the RPM, each in an empty environment; runs the demo there
-	$(PYTEST) -n 2 --dist loadgroup tests/installed
+	$(PYTEST) -n 2 --dist loadgroup -m "not rare" tests/installed
 
 test-deb: $(STAMP)  ## the Debian package, installed in an empty Debian, upgraded and removed (root; needs a mirror of Debian)
 	$(BIN)/pytest tests/installed/test_debian.py

@@ -68,6 +68,7 @@ def with_few_modules(package: Path, directory: Path) -> Path:
     return directory / package.name
 
 
+@pytest.mark.rare
 def test_lintian_finds_no_error(package: Path, tmp_path: Path) -> None:
     """Half of its checks cannot report an error, so they need not run. The others take their time for each file."""
     package = package if LONG else with_few_modules(package, tmp_path)

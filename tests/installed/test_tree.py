@@ -138,6 +138,7 @@ def test_the_demo_runs_on_a_newer_debian_without_python(tmp_path: Path) -> None:
 
 
 @pytest.mark.xdist_group("build")
+@pytest.mark.rare
 def test_a_host_builds_a_tree_with_a_provider_from_the_python_of_a_tree(
     tree: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

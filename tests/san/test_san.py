@@ -1,4 +1,4 @@
-"""The scenarios that continuous integration runs. Two rigs run side by side."""
+"""The main scenarios on two rigs. Continuous integration runs the first one, and `make test-rare` the second."""
 
 import subprocess
 import sys
@@ -33,6 +33,7 @@ CHOSEN = {
         "platforms/host-lost",
     ),
 }
+MARKS = {"first": [pytest.mark.xdist_group("first")], "second": [pytest.mark.xdist_group("second"), pytest.mark.rare]}
 LAST = {SCENARIOS[name].setup: name for names in CHOSEN.values() for name in names}
 
 pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.skipif(bool(missing()), reason=missing() or "none")]
@@ -48,7 +49,7 @@ def stages(tmp_path_factory):
 
 @pytest.mark.parametrize(
     "name",
-    [pytest.param(name, marks=pytest.mark.xdist_group(group)) for group, names in CHOSEN.items() for name in names],
+    [pytest.param(name, marks=MARKS[group]) for group, names in CHOSEN.items() for name in names],
 )
 def test_scenario(stages: Stages, name: str) -> None:
     """After the last scenario of a rig, all its records must be on a clean filesystem."""

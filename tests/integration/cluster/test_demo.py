@@ -63,6 +63,7 @@ def test_sigint_leaves_nothing(options: list[str], step: str, at: float) -> None
 @pytest.mark.root
 @pytest.mark.fuse
 @pytest.mark.netns
+@pytest.mark.rare
 def test_a_bad_cable_costs_one_host() -> None:
     command = [sys.executable, "-m", "corral.cli.main", "demo", "--bad-cable", "--json"]
     done = subprocess.run(command, capture_output=True, text=True, check=False)

@@ -6,10 +6,12 @@ import subprocess
 import sys
 import uuid
 
+import pytest
+
 from tests.integration.cluster.with_libvirt import MARKS, home_of_hosts
 from tests.integration.interrupted import MARK, what_is_left
 
-pytestmark = MARKS
+pytestmark = [*MARKS, pytest.mark.rare]
 
 
 def rows_of_demo(option):

@@ -18,6 +18,7 @@ def test_the_drill():
     play(drill.__name__)
 
 
+@pytest.mark.rare
 def test_a_patch_day():
     play("tests.integration.patchday")
 

@@ -172,6 +172,7 @@ def test_a_dead_node_is_removed_only_after_its_fence(local):  # noqa: F811
     assert local.layout.load().node_ids == (1, 2)
 
 
+@pytest.mark.rare
 def test_the_demo_of_changes():
     done = subprocess.run(
         [*CORRAL, "demo", "--change", "--quick", "--json"], capture_output=True, text=True, timeout=400

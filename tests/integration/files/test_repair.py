@@ -164,6 +164,7 @@ def test_a_dump_is_checked_like_its_device(image: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.root
+@pytest.mark.rare
 def test_the_demo_of_damage() -> None:
     assert find_mkfs() is not None
     done = subprocess.run([*CORRAL, "demo", "--damage", "--quick"], capture_output=True, text=True, check=False)

@@ -86,6 +86,7 @@ def test_the_former_release_goes_to_the_tree_and_back_under_a_program_with_a_loc
     assert f"version {FORMER} cannot take over {PLACE}" in upgrade(cluster, "--back", "--ssh=beta", status=1)
 
 
+@pytest.mark.rare
 def test_an_old_release_is_upgraded_while_it_is_stopped(set_up) -> None:
     names = NAMES[: sized(1, 2)]
     cluster = set_up(V0_2, *names)

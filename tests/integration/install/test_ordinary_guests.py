@@ -82,6 +82,7 @@ UEFI = "--memory 128 --boot firmware=efi,firmware.feature0.name=secure-boot,firm
 
 pytestmark = [
     pytest.mark.slow,
+    pytest.mark.rare,
     pytest.mark.root,
     pytest.mark.fuse,
     pytest.mark.timeout(1200),
