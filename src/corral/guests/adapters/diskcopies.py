@@ -55,8 +55,8 @@ def _is_linked(path: str, images: Collection[str]) -> bool:
     """Finds the links by listing directories, because the lookup of an image takes its lock from its host."""
     for directory in {*map(os.path.dirname, images)}:
         with suppress(FileNotFoundError, NotADirectoryError, PermissionError), os.scandir(directory) as entries:
-            links = [each for each in entries if each.path in images and each.is_symlink() and exists(each.path)]
-            if any(os.path.samefile(each, path) for each in links):
+            links = [entry.path for entry in entries if entry.path in images and entry.is_symlink()]
+            if any(exists(each) and os.path.samefile(each, path) for each in links):
                 return True
     return False
 

@@ -170,6 +170,7 @@ def test_the_limit_ends_a_hold_only_if_it_keeps_a_change_waiting(monkeypatch, ha
 
 
 @pytest.mark.slow
+@pytest.mark.interpreted  # Only with the small limits of its seed does the call last for many steps.
 def test_a_killed_caller_leaves_no_hold_and_no_damage():
     async def play(directory):
         await directory.make()
