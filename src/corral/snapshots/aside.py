@@ -6,8 +6,8 @@ file that a program makes where one has left. It goes into a further snapshot in
 
 All functions block, need the subject's lock, and may be repeated after a crash. They raise ClusterError and OSError.
 
-SNAP-9  Without --discard, each change that was synced before a restore returns is in the restored files, or in a
-        snapshot before-restore-….
+SNAP-9  Without --discard, each change that was synced before a restore returns is in the restored files, in a
+        snapshot before-restore-…, or in a hard link that the restore has not replaced.
 """
 
 import errno
@@ -18,6 +18,7 @@ import uuid
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -32,7 +33,7 @@ from corral.snapshots.manifest import Consistency, Item, Manifest, Owner, next_o
 from corral.snapshots.owners import owner_of
 from corral.snapshots.paths import lexists, matching
 from corral.snapshots.room import lacks_space
-from corral.snapshots.subject import IMMUTABLE, Pinned, Subject, flags_of, opened, read_manifest, sync
+from corral.snapshots.subject import IMMUTABLE, Pinned, Subject, flags_of, opened, read_manifest, reopened, sync
 
 PREFIX: Final = "aside-"
 FURTHER_MAX: Final = 20  # One restore makes at most this number of snapshots of newcomers.
@@ -95,9 +96,21 @@ def _left(subject: Subject, former: Manifest) -> dict[str, Path]:
     return {item.path: kept for item in former.items if lexists(kept := _path(subject, former, item))}
 
 
+def _across_mounts(rename: Callable[[Pinned], None], place: Pinned, other: Path | Pinned) -> None:
+    """Calls a function that renames between `place` and `other`. Linux refuses that below a bind mount, so the call is
+    then repeated with the same directory on the mount of `other`."""
+    try:
+        rename(place)
+    except OSError as error:
+        if error.errno != errno.EXDEV:
+            raise
+        with reopened(place.directory, Path(other).parent) as directory:
+            rename(Pinned(f"{directory}/{place.shown.name}", place.shown))
+
+
 def _take(place: Pinned, kept: Path) -> None:
     kept.parent.mkdir(0o700, parents=True, exist_ok=True)
-    os.rename(place, kept)
+    _across_mounts(lambda it: os.rename(it, kept), place, kept)
 
 
 @_explained()
@@ -168,7 +181,7 @@ def _vacate(subject: Subject, former: Manifest, items: Sequence[Item]) -> list[t
                 names[status.st_ino] += 1
                 if names[status.st_ino] == status.st_nlink:
                     raise ClusterError(
-                        f"{place} cannot leave the quota or the bind mount of its directory; remove its other names, "
+                        f"{place} cannot leave the quota or the mount of its directory; remove its other hard links, "
                         "or that mount, or give up its present content with --discard"
                     ) from None
             found.append((item, file))
@@ -213,7 +226,7 @@ def enter(
     item = next((each for each in former.items if each.path == path), None)
     for further in _further(former):
         with suppress(FileExistsError):
-            rename_exclusively(file, place)
+            _across_mounts(partial(rename_exclusively, file), place, file)
             return True
         with suppress(FileNotFoundError):
             if not (displaces and item and stat.S_ISREG(os.lstat(place).st_mode)):
@@ -261,10 +274,19 @@ def seal(subject: Subject, former: Manifest) -> None:
     _keep_newcomers(subject, former)
 
 
+def _release(kept: Path, target: Path) -> None:
+    """Removes the name of a file that has left. If that is its last name, the snapshot has only a clone, which may lack
+    the last changes through another name. The file then takes the place of that clone (SNAP-9)."""
+    with suppress(FileNotFoundError):
+        if kept.lstat().st_nlink == 1:
+            kept.rename(target)
+    kept.unlink(missing_ok=True)
+
+
 def _seal(subject: Subject, former: Manifest) -> None:
     sizes = {}
     for item in former.items:
-        _path(subject, former, item).unlink(missing_ok=True)
+        _release(_path(subject, former, item), subject.path_of(former, item))
         with suppress(FileNotFoundError), opened(subject.path_of(former, item)) as descriptor:
             if not flags_of(descriptor) & IMMUTABLE:
                 with suppress(OSError):  # On a full datastore, the overlay goes on naming the original of its base.

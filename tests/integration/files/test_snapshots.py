@@ -955,6 +955,54 @@ def test_a_file_whose_names_are_all_replaced_leaves_or_is_refused(images, has_qu
     assert (images.bytes(), kept) == (({"2"}, []) if has_quota else ({"1"}, [{b"2"}])), "SNAP-9"
 
 
+@pytest.mark.parametrize("is_refused", [False, True])
+def test_a_file_below_a_bind_mount_leaves_and_returns(images, lost_host, is_refused):
+    def check(_):
+        if is_refused and not (images.path() / FILES[1]).exists():
+            raise corral.ClusterError("a program has it open")
+
+    (images.path() / "below").rename(bound := images.path().with_name(f"bound{next(numbers)}"))
+    (images.path() / "below").mkdir()
+    subprocess.run(["mount", "--bind", bound, images.path() / "below"], check=True)
+    try:
+        directories.create(subject := images.subject(), "first", None, "", "")
+        images.fill(b"2")
+        with pytest.raises(corral.ClusterError, match="has it open") if is_refused else nullcontext():
+            directory_restore.restore(subject, "first", check)
+        subject.unlock()
+    finally:
+        subprocess.run(["umount", images.path() / "below"], check=True)
+    bound.rename(images.path() / "below")
+    kept = [(len(each.items), content_of(subject, each)) for each in subject.listing().snapshots[1:]]
+    assert (images.bytes(), kept) == (({"2"}, []) if is_refused else ({"1"}, [(3, {b"2"})])), "SNAP-9"
+
+
+@pytest.mark.parametrize("other", ["is replaced too", "is removed", "stays"])
+def test_a_late_write_through_another_name_is_kept(images, lost_host, monkeypatch, other):
+    def commit(*arguments, commit=restoring.commit):
+        os.pwrite(file.fileno(), b"3" * 20, 0)
+        os.fsync(file.fileno())
+        if other == "is removed":
+            twin.unlink()
+        commit(*arguments)
+
+    twin = images.path(2) / "twin" if other == "is replaced too" else images.path(2).with_name(f"twin{next(numbers)}")
+    os.link(images.path(2) / "small", twin)
+    directories.create(subject := images.subject(), "first", None, "", "")
+    images.fill(b"2")
+    monkeypatch.setattr(restoring, "commit", commit)
+    with twin.open("r+b") as file:
+        directory_restore.restore(subject, "first", lambda _: None)
+    subject.unlock()
+    _, former = subject.listing().snapshots
+    kept = {subject.path_of(former, each): each.size for each in former.items}
+    assert (images.bytes(), {path: path.stat().st_size for path in kept}) == ({"1"}, kept)
+    assert b"3" * 20 in {each.read_bytes() for each in ([twin] if other == "stays" else kept)}, "SNAP-9"
+    if other == "stays":
+        twin.write_bytes(b"4")
+        assert content_of(subject, former) == {b"2"}, "SNAP-1"
+
+
 def test_no_synced_change_is_lost_during_snapshots_restores_and_kills(images, lost_host, monkeypatch, tmp_path):
     def make_clones(*arguments, make_clones=restoring.make_clones, **named):
         if lacks_room:
