@@ -640,6 +640,41 @@ async def a_host_dies_after_a_copy_that_its_service_has_not_seen(world):
     await runs_within(world, "g", 10)
 
 
+async def a_host_boots_first_after_the_copy_of_an_undefined_guest(world):
+    """The copy of `blind` is reported in time, but the search would miss it. The guest `same` has no copy."""
+    host, names = world.hosts[1], ("blind", "copied", "same")
+    for name in names:
+        await world.add_guest(name, 1)
+    with records_lost(world, host):
+        await asyncio.sleep(35)
+        for name in names:
+            await virsh(host, "undefine", name, host.libvirt.domains[name].copy())
+        await virsh(host, "switch_image", "blind", "/data/deep")
+        del world.written["/data/deep"]
+        await asyncio.sleep(10)
+        with faults.service_hangs(world, host):
+            await virsh(host, "switch_image", "copied", "/data/copy")
+            host.power_off()
+    await asyncio.sleep(5)
+    host.boot()
+    await runs_within(world, "same", 60)
+    host.kill_service()
+    await asyncio.sleep(60)
+    assert "could not record" in world.shown()["blind"].why
+    assert "/data/copy may be a newer copy" in world.shown()["copied"].why
+    for name in names[:2]:
+        world.images[name] = f"/data/{name}"  # The operator gives the copy up.
+        await host.request("start", name, force=True)
+        await runs_within(world, name, 10)
+
+
+async def a_sighting_without_the_unprotected_guests_ends_no_search(world):
+    host = world.hosts[1]
+    host.service._unprotected._images = AsyncMock(side_effect=ClusterError("libvirt is slow"))
+    host.service._unprotected.images = None
+    await a_host_dies_after_a_copy_that_its_service_has_not_seen(world)
+
+
 async def add_unprotected(world, name, node):
     world.images[name] = f"/data/{name}"
     await virsh(world.hosts[node], "define", xml_of(name, world.images[name], 16))
@@ -686,6 +721,8 @@ async def an_unknown_file_blocks_no_start_after_an_end_that_was_seen(world):
 
 
 STORIES = (
+    a_host_boots_first_after_the_copy_of_an_undefined_guest,
+    a_sighting_without_the_unprotected_guests_ends_no_search,
     a_host_dies_after_a_copy_that_its_service_has_not_seen,
     images_of_the_same_size_block_no_restart,
     an_unknown_file_blocks_no_start_after_an_end_that_was_seen,

@@ -129,8 +129,5 @@ class Admission:
         in_use = service.records.disks_beside(given.uuid)
         if reason := await service.store.doubt(files, in_use):
             return reason
-        places = {each.path: datastore for datastore, each in service.local.mounts.items()}
-        may_be_behind = guest.recorded_at and guest.home not in (0, service.me.node)
-        if may_be_behind:
-            return await service.store.late_overlay(guest, await service.store.sighting(guest.home), places, in_use)
-        return ""
+        may_be_behind = guest.home not in (0, service.me.node)
+        return await service.recorder.newer_image(guest, in_use) if may_be_behind else ""

@@ -9,7 +9,7 @@ GUEST-9  No edit of a definition, no snapshot and no checkpoint is deleted. It i
 
 import asyncio
 import logging
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Final, final
 
@@ -33,6 +33,7 @@ from corral.guests.pure.records import (
     Guest,
     Records,
     Sighting,
+    Wanted,
 )
 from corral.guests.serving.local import LocalHost, Observation
 from corral.snapshots import definition as definitions
@@ -137,11 +138,45 @@ class Recorder:
         for uuid, guest in own.items():
             # An operator may have just defined a missing guest anew (GUEST-9).
             if uuid not in names and not self._hypervisor.is_defined(guest.name):
-                known = found[uuid] = rules.lacking_snapshots(records.guests[uuid]).definition
                 with self._reporting(guest, CANNOT_START, "it cannot be defined"):
-                    await self._hypervisor.define(known.xml)
+                    await self._define_missing(found, guest, records)
         if unchanged:
             found |= {each.uuid: each for each in await self._store.refreshed(unchanged)}
+
+    async def _define_missing(self, found: dict[str, Definition], guest: Guest, records: Records) -> None:
+        """Defines a guest that its home lacks, and adds the change of its record to `found`."""
+        if self._may_lack_disks(guest):
+            # A start searches by itself, and its pauses keep the search from running in each step.
+            if (guest.wanted is Wanted.ON and not guest.obstacle) or not self._has_datastores(guest):
+                return
+            await self.require_last_disks(guest, records)
+            if self._hypervisor.is_defined(guest.name):
+                return
+        known = found[guest.uuid] = rules.lacking_snapshots(records.guests[guest.uuid]).definition
+        await self._hypervisor.define(known.xml)
+
+    def _may_lack_disks(self, guest: Guest) -> bool:
+        """Returns whether the record of a guest without a definition may lack its last disks. That is so if the guest
+        has failed together with this host, because a boot removes the XML of its last run."""
+        return guest.definition.was_running and self._hypervisor.last_run(guest.name) is None
+
+    async def require_last_disks(self, guest: Guest, records: Records) -> None:
+        """Raises ClusterError if this host must not define its own guest from the record, because the guest may have
+        switched to other images while it was transient (GUEST-4). No later check could notice that, because libvirt's
+        definition counts as the newest one."""
+        if not self._may_lack_disks(guest):
+            return
+        reason = guest.obstacle if guest.definition.obstacle_kind in (Obstacle.BLOCK_JOB, Obstacle.UNRECORDED) else ""
+        if reason := reason or await self.newer_image(guest, records.disks_beside(guest.uuid)):
+            raise corral.ClusterError(f"{reason} (docs/workloads/high-availability.md)")
+
+    async def newer_image(self, guest: Guest, in_use: Collection[str]) -> str:
+        """Searches all datastores for an overlay or a copy to which a guest may have switched since its home has last
+        recorded it. Returns a sentence about that file, or ""."""
+        if not guest.recorded_at:
+            return ""
+        places = {each.path: datastore for datastore, each in self._local.mounts.items()}
+        return await self._store.late_overlay(guest, await self._store.sighting(guest.home), places, in_use)
 
     def _has_datastores(self, guest: Guest) -> bool:
         return self._local.mounts.keys() >= {*guest.definition.datastores}

@@ -262,14 +262,16 @@ class Service:
 
     async def _store_sightings(self) -> None:
         """Stores which images are in use here, regularly and after a change, so that an unused overlay or the image of
-        another guest blocks no restart. A failed write is harmless, because the earlier sighting stays true."""
+        another guest blocks no restart. A failed write is harmless, because the earlier sighting stays true. None is
+        written before the unprotected guests are known, because it would turn the search for copies off (GUEST-4)."""
         last, due = None, 0.0
         while True:
             await asyncio.sleep(STATE_S)
             sighting = replace(self.recorder.sighting, unprotected=self._unprotected.images)
             content = sighting.images, sighting.unprotected, self.datastore
             is_due = (sighting.images or sighting.unprotected) and (content != last or self.machine.clock() >= due)
-            if is_due and self._has_records and self.datastore not in self.local.hanging:
+            is_complete = sighting.unprotected is not None
+            if is_due and is_complete and self._has_records and self.datastore not in self.local.hanging:
                 last, due = content, self.machine.clock() + SIGHTING_S
                 with suppress(OSError):
                     await self.store.write_sighting(self._members.me, sighting)
@@ -453,8 +455,10 @@ class Service:
         me = self._members.me
         log.info("starting the guest %r", guest.name)
         try:
-            if guest.home == me and guest.uuid not in domains and guest.definition.snapshots:
-                await self.change(guest.uuid, rules.lacking_snapshots)
+            if guest.home == me and guest.uuid not in domains:
+                await self.recorder.require_last_disks(guest, self.records)
+                if guest.definition.snapshots:
+                    await self.change(guest.uuid, rules.lacking_snapshots)
             if guest.home != me or guest.uuid not in domains:
                 await self.recorder.install(guest, domains)
             is_late = guest.end is End.FAILED and len(guest.attempts) > MEDIA_ATTEMPTS
