@@ -324,8 +324,9 @@ def test_the_service_needs_the_hook_for_any_record_and_for_the_records_of_anothe
 
 @pytest.mark.parametrize("reads", [True, False], ids=["others read the records", "no host reads the records"])
 def test_a_host_without_the_records_admits_no_guest_that_was_protected_while_it_was_off(reads):
-    async def admit(host, name):
-        await host.service_process.call(host.admission.admit, "prepare", xml_of(name, "/fast/former", 1))
+    async def admit(host, uuid, name):
+        xml = xml_of(uuid, "/fast/former", 1).replace(f"<name>{uuid}", f"<name>{name}")
+        await host.service_process.call(host.admission.admit, "prepare", xml)
 
     async def story(world):
         host, failure = world.hosts[2], AsyncMock(side_effect=OSError(errno.EIO, "it fails"))
@@ -337,9 +338,11 @@ def test_a_host_without_the_records_admits_no_guest_that_was_protected_while_it_
             each.service.store._use = failure
         await asyncio.sleep(40)
         assert host.protected == {"earlier"}
-        with pytest.raises(ClusterError, match="other hosts report that the guest is protected"):
-            await admit(host, "g")
-        await admit(host, "unprotected")
+        for name in ("g", "its former name"):
+            with pytest.raises(ClusterError, match="other hosts report that the guest is protected"):
+                await admit(host, "g", name)
+        for name in ("unprotected", "g"):
+            await admit(host, "unprotected", name)
 
     faults.play(story)
 

@@ -7,7 +7,8 @@ import pytest
 from corral import ProgramStatus
 from corral.api.host import STATUS_MAX
 from corral.guests.pure.records import PAUSED, Finding, Host, Restart
-from corral.guests.pure.status import GuestStatus, HostStatus, Unprotected, overview, pack
+from corral.guests.pure.status import GuestStatus, HostStatus, Unprotected, is_protected, overview, pack, uuid_digest
+from corral.snapshots.definition import Definition
 
 
 @pytest.mark.slow
@@ -23,10 +24,19 @@ def test_thousands_of_guests_fit_with_their_newest_restarts():
         return sorted(restart.at for each in guests for restart in each.restarts)[-500:]
 
     guests = tuple(map(guest, range(4000)))
-    packed = pack(HostStatus(Host(1, "boot", 1), 7, guests))
+    digests = tuple(sorted(uuid_digest(each.name) for each in guests))
+    packed = pack(HostStatus(Host(1, "boot", 1), 7, guests, uuid_digests=digests))
     shown = overview({1: ProgramStatus(packed, is_fresh=True)}).guests
     assert len(packed) <= STATUS_MAX
     assert (len(shown), newest(shown)) == (4000, newest(guests))
+
+
+def test_the_name_of_a_protected_guest_counts_beside_a_status_without_uuids():
+    old = HostStatus(Host(1, "boot", 1), 7, (GuestStatus("web", "running"),))
+    new = HostStatus(old.host, 7, old.guests, uuid_digests=(uuid_digest("first"),))
+    for statuses, is_refused in (([new], False), ([new, old], True), ([old], True), ([], False)):
+        seen = overview({node: ProgramStatus(pack(each), is_fresh=True) for node, each in enumerate(statuses, 1)})
+        assert is_protected(seen, Definition("second", "web", "", 0, {})) is is_refused, "GUEST-1"
 
 
 def test_a_halted_guest_is_shown_without_its_record():

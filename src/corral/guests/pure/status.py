@@ -100,7 +100,8 @@ class HostStatus(msgspec.Struct, frozen=True):
     `unprotected` is None if the host does not know those guests, or has no room for them.
 
     The status was published at the time of day `at`. `libvirt_at` is set while libvirt does not answer, to the time of
-    its last answer. A time of 0 is not known."""
+    its last answer. A time of 0 is not known. `uuid_digests` has the result of `uuid_digest` for each of the `guests`.
+    It is empty if the host has version 0.5.0, or no room for it."""
 
     host: Host
     pid: int
@@ -109,6 +110,12 @@ class HostStatus(msgspec.Struct, frozen=True):
     at: float = 0
     libvirt_at: float | None = None
     last_known: LastKnown | None = None
+    uuid_digests: tuple[int, ...] = ()
+
+
+def uuid_digest(uuid: str) -> int:
+    """A status has no room for the UUIDs of thousands of guests."""
+    return zlib.crc32(uuid.encode())
 
 
 class Overview(NamedTuple):
@@ -157,19 +164,24 @@ def status_of(guest: Guest, wait: str, label: Label) -> GuestStatus:
 
 
 def pack(status: HostStatus) -> bytes:
-    """Compresses a status. With thousands of guests, it leaves out the oldest snapshots, and then the oldest restarts,
-    until the result fits. At last it replaces the errors of replicas, and leaves out the unprotected guests and
-    the last known ones."""
+    """Compresses a status. With thousands of guests, it leaves out the oldest snapshots, the digests, and then the
+    oldest restarts, until the result fits. At last it replaces the errors of replicas, and leaves out the unprotected
+    guests and the last known ones."""
     times = sorted(restart.at for guest in status.guests for restart in guest.restarts)
     made = sorted(at for guest in status.guests for at, _ in guest.snapshots)
-    while len(packed := zlib.compress(msgspec.json.encode(status))) > PACKED_MAX and (made or times):
+    while len(packed := zlib.compress(msgspec.json.encode(status))) > PACKED_MAX:
         if made:
             last, *made = made[len(made) * 7 // 8 :]
             guests = (replace(it, snapshots=tuple(s for s in it.snapshots if s[0] > last)) for it in status.guests)
-        else:
+            status = replace(status, guests=tuple(guests))
+        elif status.uuid_digests:
+            status = replace(status, uuid_digests=())
+        elif times:
             last, *times = times[len(times) // 2 :]
             guests = (replace(it, restarts=tuple(r for r in it.restarts if r.at > last)) for it in status.guests)
-        status = replace(status, guests=tuple(guests))
+            status = replace(status, guests=tuple(guests))
+        else:
+            break
     if len(packed) > PACKED_MAX:
         guests = (replace(it, replicas=tuple(map(_shortened, it.replicas))) for it in status.guests)
         packed = zlib.compress(msgspec.json.encode(status := replace(status, guests=tuple(guests))))
@@ -218,6 +230,13 @@ def is_reported(seen: Overview) -> bool:
     """Returns whether the statuses show all guests. Only the first hosts that can read the records report them."""
     first = min((node for node, each in seen.hosts.items() if each.host.has_records), default=math.inf)
     return first < math.inf and (bool(seen.guests) or all(node > first for node in seen.silent))
+
+
+def is_protected(seen: Overview, guest: Definition) -> bool:
+    """Returns whether the statuses show a guest as protected. Its name counts only where they lack the UUIDs."""
+    digests = [each.uuid_digests for each in seen.hosts.values() if each.guests]
+    has_name = any(each.name in (guest.name, guest.uuid) for each in seen.guests)  # A damaged record has no other name.
+    return any(uuid_digest(guest.uuid) in each for each in digests) or (has_name and not (digests and all(digests)))
 
 
 def doubt_about(seen: Overview, datastore: str) -> str:

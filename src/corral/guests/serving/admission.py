@@ -11,7 +11,7 @@ from corral.guests.pure import rules
 from corral.guests.pure.activities import Activity
 from corral.guests.pure.records import NAME, Guest
 from corral.guests.pure.rules import Start
-from corral.guests.pure.status import overview
+from corral.guests.pure.status import is_protected, overview
 from corral.guests.serving.service import Service
 from corral.snapshots import definition as definitions
 from corral.snapshots.definition import Definition
@@ -52,14 +52,14 @@ class Admission:
 
     async def _ask_others(self, given: Definition) -> None:
         """Raises ClusterError if another host knows that a guest is protected, which may have happened since this host
-        last read the records (GUEST-1). The statuses name each protected guest, or the UUID of a damaged record. A host
-        that cannot read the records either still reports the protected guests that may run there."""
+        last read the records (GUEST-1). The statuses show all protected guests. A host that cannot read the records
+        either still reports the protected guests that may run there."""
         service = self._service
-        known = {uuid for host in service.peers.hosts.values() if host.testimony for uuid in host.testimony.images}
+        is_known = any(it.testimony and given.uuid in it.testimony.images for it in service.peers.hosts.values())
         with suppress(ClusterError, TimeoutError):  # A host that reaches no other member has no working datastore.
             async with asyncio.timeout(ASK_S):
-                known.update(each.name for each in overview(await self._cluster.statuses(NAME)).guests)
-        if known & {given.uuid, given.name}:
+                is_known |= is_protected(overview(await self._cluster.statuses(NAME)), given)
+        if is_known:
             raise ClusterError(
                 f"other hosts report that the guest is protected, and this host cannot use the records on "
                 f"{service.datastore}; see `corral guest list` and `corral health`"

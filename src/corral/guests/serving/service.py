@@ -224,6 +224,7 @@ class Service:
                     me, self.peers.pid, self._guests if me.has_records else (), self._unprotected.guests,
                     libvirt_at=None if self.local.seen.testimony else self.local.answered_at,
                     last_known=None if me.has_records else self._last_known(),
+                    uuid_digests=self._uuid_digests() if me.has_records and self._guests else (),
                 )  # fmt: skip
                 if me.problem and (published[0] is None or me.problem != published[0].host.problem) and not me.is_away:
                     log.warning("this host takes no guests: %r", me.problem)
@@ -235,6 +236,9 @@ class Service:
                 log.warning("the status of this host is not renewed: %s", error)
                 await asyncio.sleep(STATE_S)
             await _wait(self._stepped, STATE_S if self.me.takes_guests else 2 * BUSY_S)
+
+    def _uuid_digests(self) -> tuple[int, ...]:
+        return tuple(sorted(map(status.uuid_digest, (*self.records.guests, *self.records.damaged))))
 
     def _last_known(self) -> status.LastKnown | None:
         """Returns the last known protected guests, unless another host can read the records."""
