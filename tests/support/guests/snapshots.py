@@ -599,6 +599,31 @@ async def the_protection_ends_only_during_a_restore_that_is_stuck(world):
             assert "has not ended" in " ".join((await world.hosts[2].request("unprotect", "g")).lines)
 
 
+async def a_restore_that_waits_for_a_second_datastore_is_reported(world):
+    def stepped(host):
+        if world.aside:
+            world.stepped = lambda _: None
+            world.after(0, host.power_off)
+            for each in world.hosts.values():
+                each.isos = "failed"
+
+    world.files["/isos/g-c"] = world.newest["g-c"] = 0
+    disk = "<disk type='file'><source file='/isos/g-c'/><target dev='vdc'/></disk>"
+    await _stop_after_a_snapshot(world, devices=disk)
+    world.stepped = stepped
+    with pytest.raises(ClusterError):
+        await restore(world, world.hosts[1], "g")
+    await asyncio.sleep(60)
+    texts = [it.text for it in world.overview().hosts[2].host.findings if it.kind == NO_SNAPSHOT]
+    assert [each for each in texts if "datastore isos" in each and "`corral datastore list`" in each], "SNAP-2"
+    assert world.shown()["g"].why in texts
+    world.hosts[3].isos = "working"
+    await asyncio.sleep(30)
+    assert not world.shown()["g"].why
+    await world.hosts[2].request("start", "g")
+    await runs_within(world, "g", 30)
+
+
 async def a_restore_takes_no_tie_to_another_host(world):
     """The rule changes before the restore, and during it. A guest without a home counts as pinned to any one host."""
     host, other = world.hosts[1], world.hosts[2]
@@ -702,6 +727,7 @@ STORIES = (
     no_guest_of_a_shared_disk_starts_during_its_restore,
     the_guests_of_a_shared_disk_wait_for_the_repetition_of_its_restore,
     the_protection_ends_only_during_a_restore_that_is_stuck,
+    a_restore_that_waits_for_a_second_datastore_is_reported,
     a_restore_takes_no_tie_to_another_host,
     refused_commands_change_nothing,
 )

@@ -331,6 +331,10 @@ class Finding(msgspec.Struct, frozen=True):
     node: int = 0
 
 
+def is_about_restore(finding: Finding) -> bool:
+    return finding.kind == NO_SNAPSHOT and finding.text.startswith(UNRESTORED)
+
+
 class Host(msgspec.Struct, frozen=True, tag="host"):
     """The state that a host announces to the others. It takes no guests while it has a `problem`, or while `is_away` is
     set for maintenance.

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from corral import ProgramStatus
 from corral.guests.pure.placement import Placement
-from corral.guests.pure.records import PAUSED, Domain, Guest, Host, Restart, Wanted, with_floor
+from corral.guests.pure.records import PAUSED, Domain, Guest, Host, Restart, Wanted, is_about_restore, with_floor
 from corral.guests.pure.rules import Label
 from corral.snapshots.definition import Definition
 from corral.snapshots.replicas.results import TEXT_MAX, Replica
@@ -155,6 +155,7 @@ def status_of(guest: Guest, wait: str, label: Label) -> GuestStatus:
     if state == "stopping":
         risk = "it was told to stop, and still runs"
     node = guest.home if guest.home in up else guest.starter or next(iter(up), guest.home)
+    wait = wait or (guest.restoring.text if guest.restoring else "")
     why, facts = "; ".join(filter(None, (guest.reason, wait))), guest.definition
     return GuestStatus(
         guest.name, state, node, facts.memory, guest.priority, facts.datastores, why[:TEXT_MAX], risk[:TEXT_MAX],
@@ -223,6 +224,8 @@ def overview(statuses: Mapping[int, ProgramStatus]) -> Overview:
                     guests[name] = replace(guest, state="paused", why=finding.text)
                 elif (guest.state, guest.node) == ("stopping", node):
                     guests[name] = replace(guest, why=finding.text)
+        for finding in filter(is_about_restore, each.host.findings):
+            guests |= {name: replace(guests[name], why=finding.text) for name in finding.guests if name in guests}
     return Overview(hosts, list(guests.values()), sorted(statuses.keys() - hosts.keys()))
 
 

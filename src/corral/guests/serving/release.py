@@ -11,7 +11,7 @@ from typing import Final
 from corral import Busy, ClusterError
 from corral.guests.pure import intent as moves
 from corral.guests.pure.activities import MIGRATING, Activity
-from corral.guests.pure.records import NO_SNAPSHOT, UNRESTORED, Guest, Restoring
+from corral.guests.pure.records import Guest, Restoring, is_about_restore
 from corral.guests.pure.verbs import REMOVE_COPY
 from corral.guests.serving.service import SETTLE_S, TRIES, Service
 
@@ -59,10 +59,8 @@ async def _require_at_rest(service: Service, guest: Guest) -> None:
 
 def _is_stuck(service: Service, guest: Guest, intent: Restoring) -> bool:
     """Returns whether a host has failed to end the restore of a guest, or none has its datastores."""
-    hosts = service.me, *service.peers.hosts.values()
-    able = [each for each in hosts if each.has_records and {*intent.datastores} <= {*each.datastores}]
-    findings = (each for host in able for each in host.findings if each.kind == NO_SNAPSHOT)
-    return not able or any(guest.name in each.guests and each.text.startswith(UNRESTORED) for each in findings)
+    able = service.hosts_with(intent.datastores)
+    return not able or any(guest.name in it.guests and is_about_restore(it) for host in able for it in host.findings)
 
 
 def _stays_away(service: Service, guest: Guest) -> bool:

@@ -310,9 +310,14 @@ class GuestRestores:
             return
         try:
             async with self._snapshots.work(uuid) as work:
-                if work.subject.mounts.keys() >= {*intent.datastores}:
+                if not (missing := {*intent.datastores} - work.subject.mounts.keys()):
                     await work.in_thread(work.subject.lock)(intent.datastores, 0)
                     await self._settle(work, uuid)
+                elif not self._service.hosts_with(intent.datastores):  # Its disks may differ in age (SNAP-2).
+                    raise ClusterError(
+                        f"its restore has not ended, and goes on when the datastore {min(missing)} works again; see "
+                        "`corral datastore list`"
+                    )
         except Busy:  # Another host may only be failing in its turn, so the report stays.
             if (failure := self._failures.get(uuid)) and failure[0] == intent.id:
                 raise ClusterError(failure[1]) from None

@@ -156,6 +156,11 @@ class Service:
     def is_member(self, node: int) -> bool:
         return any(each.id == node and each.incarnation is not None for each in self._members.nodes)
 
+    def hosts_with(self, datastores: Iterable[str]) -> list[Host]:
+        """Returns the hosts that can use the records and all these datastores."""
+        needed, hosts = {*datastores}, (self.me, *self.peers.hosts.values())
+        return [each for each in hosts if each.has_records and needed.issubset(each.datastores)]
+
     @property
     def datastore(self) -> str:
         """Returns the name of the datastore with the records."""
