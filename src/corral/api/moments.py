@@ -6,8 +6,8 @@ from typing import NamedTuple, Protocol, runtime_checkable
 
 
 class Together(NamedTuple):
-    """`pairs` has the handles of each source and of its empty target. `directories` has inode numbers, and `digest` is
-    the result of `digest_of` for all their entries. A `limit_ns` of 0 means that programs may wait for any time."""
+    """A request for clones. `pairs` has the handles of each source and of its empty target. `directories` has inode
+    numbers, and `digest` is the result of `digest_of` for all their entries. A `limit_ns` of 0 sets no limit."""
 
     pairs: list[tuple[int, int]]
     directories: list[int]
@@ -16,9 +16,10 @@ class Together(NamedTuple):
 
 
 class Moment(NamedTuple):
-    """`files` has the size and the time of the last change of each source. It is empty if the directories have other
-    entries, and all targets are still empty then. It is also empty if the limit has ended the work on the pair with
-    the index `slow`, and the targets are of no use then."""
+    """The result of `clone_together`. After a success, `files` has the size and the modification time of each source.
+
+    If the directories had other entries than the expected ones, `files` is empty, and the request can be repeated.
+    If the time limit was reached, `slow` is the index of the pair that was at work, and all targets are useless."""
 
     files: list[tuple[int, int]]
     slow: int | None = None
@@ -27,10 +28,11 @@ class Moment(NamedTuple):
 @runtime_checkable
 class CloningTogether(Protocol):
     async def clone_together(self, request: Together) -> Moment:
-        """Does `WholeCloning.clone_whole` for all pairs, at a moment at which the directories have the expected
-        entries. It gives up when it has kept changes waiting for the limit."""
+        """Clones each source into its target, all at one moment at which the directories have the expected entries.
+        Changes of these files wait meanwhile. The call gives up when they have waited for `limit_ns`."""
 
 
 def digest_of(entries: Iterable[tuple[int, bytes, int]]) -> str:
-    """Each entry is the inode number of a directory, a name in it, and the inode number of that name."""
+    """Returns a hash of directory entries, whatever their order. An entry consists of the inode number of a directory,
+    a name in it, and the inode number of that name."""
     return hashlib.sha256(b"".join(b"%d/%b/%d/" % entry for entry in sorted(set(entries)))).hexdigest()

@@ -12,7 +12,7 @@ from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-from corral import ClusterError
+from corral import Clone, ClusterError
 from corral.real import syscalls
 from corral.snapshots import restore_notes, restoring, retention
 from corral.snapshots.draft import DEPTH_MAX, FILES_MAX, Draft, Inventory, Source
@@ -27,7 +27,6 @@ AFTER_S: Final = 600  # The command of --after begins at the latest so long afte
 CATCH_UP_S: Final = 1
 HOLD_S: Final = 2.0  # Without --before, the last step keeps writers waiting for at most so long.
 ATTEMPTS_S: Final = 20  # A step is repeated for so long while programs change the names in the directory.
-DIRECTORIES_MAX: Final = 512  # `Clone.finish_together` takes so many.
 MOUNT_ROOT: Final = 0x2000  # This is an attribute of statx(2).
 POLL_S: Final = 0.005  # A guest may stand still meanwhile.
 OMITTED_MAX: Final = 20  # A manifest names so many entries that it leaves out, and counts the others.
@@ -161,7 +160,7 @@ def _between(before: str, after: str) -> Iterator[None]:
 
 
 def _repeated(subject: Subject, step: Callable[[Inventory], bool | None]) -> Inventory:
-    """Repeats a step with a new inventory while it returns False or misses a file, and returns the last inventory."""
+    """Runs a step on a new inventory, which it returns. It repeats that if the step returns False or misses a file."""
     deadline = time.monotonic() + ATTEMPTS_S
     while time.monotonic() < deadline:
         with suppress(FileNotFoundError):
@@ -178,8 +177,8 @@ def _repeated(subject: Subject, step: Callable[[Inventory], bool | None]) -> Inv
 def take(subject: Subject, name: str, rule: retention.Rule | None, before: str = "", after: str = "") -> list[str]:
     series = retention.series_of(rule, subject.generation()) if rule else ""
     consistency: Consistency = "commands" if before else "crash"
-    if len((first := _repeated(subject, lambda _: None)).entries) > DIRECTORIES_MAX:
-        raise ClusterError(f"it has more than {DIRECTORIES_MAX} directories; name the directory of one guest")
+    if len((first := _repeated(subject, lambda _: None)).entries) > Clone.DIRECTORIES_MAX:
+        raise ClusterError(f"it has more than {Clone.DIRECTORIES_MAX} directories; name the directory of one guest")
     with closing(Draft(subject, first.sources, name, rule, series)) as draft:
         _repeated(subject, lambda it: draft.prepare(it.sources))
         with _between(before, after):

@@ -29,7 +29,7 @@ from corral.snapshots.subject import (
     set_flags,
 )
 
-FILES_MAX: Final = 256  # Each file needs two descriptors until the snapshot is complete.
+FILES_MAX: Final = Clone.FILES_MAX  # Each file needs two descriptors until the snapshot is complete.
 DEPTH_MAX: Final = 256  # The path of a file has at most this number of parts. Its removal needs a descriptor for each.
 READS_ORIGINAL: Final = "the clone of {} still reads the original of its backing file, and not the clone of that"
 
@@ -49,9 +49,9 @@ class Source(NamedTuple):
 
 
 class Inventory(NamedTuple):
-    """All entries in a directory and below it. `sources` has the regular files on its datastore, and `omitted` has a
-    phrase for each other entry. `inodes` has the inode number of each path. `entries` has that of each directory, with
-    those of the names in it, which differ from `inodes` where a mount covers them."""
+    """All entries in a directory and below it. `sources` has the regular files on its datastore, and `omitted`
+    describes the other entries. `inodes` maps each path to its inode number. `entries` maps the inode number of each
+    directory to its names and their inode numbers. Those differ from `inodes` where a mount covers a name."""
 
     sources: list[Source]
     omitted: list[str]

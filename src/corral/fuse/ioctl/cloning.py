@@ -35,8 +35,6 @@ MARK: Final = ord("j") << 8 | 7  # _IO('j', 7)
 PREPARE: Final = ord("j") << 8 | 8  # _IO('j', 8)
 EXCLUSIVE: Final = Ioctl(9, 64)
 TOGETHER: Final = Ioctl(21, 16000)
-FILES_MAX: Final = 256  # So many files and directories fit into that request.
-DIRECTORIES_MAX: Final = 512
 UNSHARED: Final = errno.EPROTO  # It stands for EOPNOTSUPP, after which the kernel would copy. COMMAND has the reason.
 CHANGED: Final = (
     "a program has changed it meanwhile, and this mount cannot clone it at one moment; pause the program that `corral "
@@ -128,6 +126,10 @@ class Clone:
     It belongs to the caller, and has the permissions of the source (`Permissions.give`), as far as the umask or the
     default ACL of its directory allows. With `private` it has the mode 600 instead."""
 
+    # One request of `finish_together` has room for these numbers of files and directories.
+    FILES_MAX: Final = 256
+    DIRECTORIES_MAX: Final = 512
+
     def __init__(
         self, source: str | os.PathLike[str], target: str | os.PathLike[str], *, private: bool = False
     ) -> None:
@@ -211,8 +213,10 @@ class Clone:
 
         Raises TimedOut when changes have waited for `limit` seconds, and the clones can then only be closed. Raises
         NotImplementedError on a mount of version 0.5.0."""
-        if not 0 < len(clones) <= FILES_MAX or len(directories) > DIRECTORIES_MAX:
-            raise OutOfRange(f"one moment can have 1 to {FILES_MAX} files, and up to {DIRECTORIES_MAX} directories")
+        if not 0 < len(clones) <= Clone.FILES_MAX or len(directories) > Clone.DIRECTORIES_MAX:
+            raise OutOfRange(
+                f"one moment can have 1 to {Clone.FILES_MAX} files, and up to {Clone.DIRECTORIES_MAX} directories"
+            )
         entries = ((up, os.fsencode(name), it) for up, names in directories.items() for name, it in names.items())
         digest, limit_ns = digest_of(entries), 0 if limit is None else max(1, from_seconds(limit))
         try:

@@ -61,7 +61,7 @@ class Clones:
             await self.turn_on()
 
     async def turn_on(self) -> None:
-        """The caller has passed the gate, and holds no glock."""
+        """Turns on the feature of shared blocks. The caller has passed the gate of changes, and holds no glock."""
         await self._volume.throttle()
         if not await self._switch.turn_on():
             raise _unshared("another node is just mounting the filesystem; try again in a few seconds")

@@ -137,7 +137,7 @@ class Hold:
         return []
 
     async def _hold_all(self) -> bool:
-        """Holds all files, unless the directories have other entries than the expected ones. Returns which it was."""
+        """Holds all files and returns True. Returns False if the directories do not have the expected entries."""
         volume = self._volume
         await volume.throttle()
         try:
@@ -159,7 +159,7 @@ class Hold:
         return True
 
     async def _hold_directories(self) -> str:
-        """Returns the digest of their entries."""
+        """Holds the directories of the request, and returns the digest of their entries."""
         volume, entries = self._volume, list[tuple[int, bytes, int]]()
         renames = volume.locks.table.get(NONDISK, NONDISK_RENAME)
         await volume.locks.hold(renames, SH)  # The paths stay valid meanwhile.
@@ -181,7 +181,7 @@ class Hold:
         return digest_of(entries)
 
     async def _clone_all(self) -> list[tuple[int, int]]:
-        """Files for which a program waits come first, and then those that are open for writing."""
+        """Clones and releases the files: first those for which a program waits, then those open for writing."""
         files = [(reader.inode.size, reader.inode.mtime_ns) for reader, _ in self._pairs]
         left = sorted(self._pairs, key=lambda pair: not pair[0].inode.write_opens)
         uses = Counter(each for pair in left for each in _inodes(pair))
