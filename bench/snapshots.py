@@ -168,7 +168,7 @@ def age(mount: Path, pids: list[int], runs: int) -> list[Row]:
 
 
 def write_guests(mount: Path, guests: int) -> None:
-    """Writes the records, the manifests and the tallies, because the lists read no other file."""
+    """Writes the records, the manifests and the usage files, because the lists read no other file."""
     (mount / "one").mkdir()
     (mount / "one/image.raw").write_bytes(bytes(PAGE))
     directories.create(model := directories.subject_of(str(mount / "one"), {"home": str(mount)}), "", None, "", "")
@@ -185,7 +185,7 @@ def write_guests(mount: Path, guests: int) -> None:
             (place / f"{each}@home").mkdir()
             content = replace(manifest, id=each, subject=known.name, items=(), definition=known)
             (place / f"{each}.manifest").write_bytes(encode(content))
-        (place / space.TALLY).write_bytes(encode(space.Tally(known.name, "home", manifest.time, ids, None, shares)))
+        (place / space.USAGE).write_bytes(encode(space.Usage(known.name, "home", manifest.time, ids, None, shares)))
     os.sync()
 
 

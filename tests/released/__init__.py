@@ -7,7 +7,7 @@ Each release has a folder with the name of its commit. f6fd770 is the first one,
 settings.json    what these configurations mean
 cluster.tar.xz   a cluster that lost power: configuration, certificates, state, filesystem with its journals;
                  from 0.4.0 on also a permanent status, snapshots, their points, and the streams of their transfers;
-                 from 0.5.0 on also parked extents, series, notes and marks of restores, and the ids of two sites
+                 from 0.5.0 on also parked extents, series, notes and markers of restores, and the ids of two sites
 files.tar.xz     files of recipes, the record of a guest, and the undo file of a repair, from 0.3.0 on
 moves.json       the records and the files of moves that the service of 0.4.0 had under way
 

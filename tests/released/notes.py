@@ -2,7 +2,7 @@
 
 Each of these directories of the filesystem shows one state:
 
-timed   has snapshots of two series, one that has left its series, and their tally
+timed   has snapshots of two series, one that has left its series, and their usage file
 staged  has a restore with all its clones, and `left` one whose file has left its place; both were interrupted
 mixed   has lost its file to a restore with --discard, which was interrupted too
 moved   was sent to the target `replicas-moved`, where a second site has then followed this one
@@ -23,9 +23,9 @@ from tests.released.snapshots import path_with_ssh
 from tests.released.version import Version
 
 KINDS: Final = {
-    kind.__name__.lower().encode(): kind
+    manifest.stored_name(kind): kind
     for kind in (
-        *(manifest.Manifest, restore_notes.Restore, restore_notes.Exchange, space.Tally),
+        *(manifest.Manifest, restore_notes.Restore, restore_notes.Exchange, space.Usage),
         *(points.Note, checks.Checked, sites.Followed, Dropped),
     )
 }
@@ -55,7 +55,7 @@ import pathlib, sys
 from corral.snapshots.manifest import encode
 from corral.snapshots.replicas import points, space
 (subject,) = pathlib.Path(sys.argv[1]).glob("directory-*")
-points.points_in(subject)[0].mark.touch()
+pathlib.Path(f"{points.points_in(subject)[0].path}.{points.DOUBTED}").touch()
 (subject / space.DROPPED).write_bytes(encode(space.Dropped(1 << 40, 1 << 30, 1.5)))
 """
 

@@ -98,4 +98,4 @@ RELEASES: Final = (FIRST, V0_1, V0_2, V0_3, V0_4, V0_5)  # the oldest first
 NEWEST: Final = RELEASES[-1]
 BEFORE_0_2: Final = (FIRST, V0_1)  # These cannot grow, freeze, change their configuration, or keep a mount.
 BEFORE_0_4: Final = (*BEFORE_0_2, V0_2, V0_3)  # These have no identity of a LUN, permanent statuses or snapshots.
-BEFORE_0_5: Final = (*BEFORE_0_4, V0_4)  # These have no parked extents, series, marks of restores or ids of sites.
+BEFORE_0_5: Final = (*BEFORE_0_4, V0_4)  # These have no parked extents, series, markers of restores or ids of sites.

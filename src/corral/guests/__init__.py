@@ -5,19 +5,20 @@ This application of corral uses only the public API and `corral.snapshots`, and 
 Each host runs two processes. The *service* starts guests and keeps their state. The *keeper* halts the guests of a host
 that has lost the cluster. The package uses these terms:
 
-    record     the file on the datastore with the definition and the state of one protected guest
-    runner     an entry in a record for a host on which QEMU may be running the guest
-    home       the host on which a guest runs or ran last; only its libvirt has the guest's definition
-    starter    the host that is about to start a guest
-    obstacle   a sentence in a record that explains why the guest must not be restarted now; it has a kind
-    tie        an obstacle that is no doubt about data, such as a local disk; it does not stop a pinned guest
-    pinned     limited by its rule to the one host that has it
-    copy       the definitions and snapshots of a guest in the libvirt of one host
-    testimony  the report of a host about which guests run there, and how the others have ended
-    sighting   the list of the images that were in use on one host at some time
-    census     the permanent status with the datastore of the records and their number
-    halted     suspended with SIGSTOP, so that the same QEMU process can continue later
-    step       one round in which a service reads the records, asks libvirt, and stores the changes
+    record          the file on the datastore with the definition and the state of one protected guest
+    runner          an entry in a record for a host on which QEMU may be running the guest
+    home            the host on which a guest runs or ran last; only its libvirt has the guest's definition
+    starter         the host that is about to start a guest
+    obstacle        a sentence in a record that explains why the guest must not be restarted now; it has a kind
+    tie             an obstacle that is no doubt about data, such as a local disk; it does not stop a pinned guest
+    pinned          limited by its rule to the one host that has it
+    copy            the definitions and snapshots of a guest in the libvirt of one host
+    guest report    the report of a host about which guests run there, and how the others have ended
+    image list      the list of the images that were in use on one host at some time
+    record summary  the permanent status with the datastore of the records and their number
+    locations       the location history: the datastores on which the records have been, with the present one last
+    halted          suspended with SIGSTOP, so that the same QEMU process can continue later
+    step            one round in which a service reads the records, asks libvirt, and stores the changes
 
 GUEST-1 to GUEST-12 and MOVE-1 to MOVE-4 are invariants (docs/internals/invariants.md). Imports go down this list, and
 other packages use only the programs and the names below.
@@ -32,8 +33,9 @@ keepers name the module `main`, so these two must not move.
 """
 
 # isort: off
-from corral.guests.pure.census import (
-    CENSUS, LOST_LUN, UNPROTECTED, Census, UnprotectedList, decode_census, is_accounted_for, unpack_unprotected,
+from corral.guests.pure.summary import (
+    RECORD_SUMMARY, LOST_LUN, UNPROTECTED, RecordSummary, UnprotectedList, decode_summary, is_accounted_for,
+    unpack_unprotected,
 )  # fmt: skip
 from corral.guests.pure.records import (
     CANNOT_RECEIVE, CANNOT_SEND, CANNOT_START, EVACUATION_S, EVERY_MAX, EVERY_MIN, ISOLATION_S, KEPT_EDIT, NAME,
@@ -46,10 +48,10 @@ from corral.guests.pure.status import (
 )  # fmt: skip
 
 __all__ = [
-    "ACTIVE", "AT_RISK", "CANNOT_RECEIVE", "CANNOT_SEND", "CANNOT_START", "CENSUS", "EVACUATION_S", "EVERY_MAX",
-    "EVERY_MIN", "HOOK_FAILS", "ISOLATION_S", "KEPT_EDIT", "LOST_LUN", "NAME", "NO_SERVICE", "NO_SNAPSHOT", "OUTDATED",
-    "PRIORITY_MAX", "RESTART", "TAKEN", "TARGETS_MAX", "UNCHECKED", "UNFINISHED_MOVE", "UNPROTECTED", "UNREACHED",
-    "WATCHDOG", "Census", "GuestStatus", "Host", "MoveOrder", "Overview", "Schedule", "Unprotected", "UnprotectedList",
-    "decode_census", "doubt_about", "floor_refusal", "is_accounted_for", "is_recent", "is_reported", "needs_watchdog",
-    "overview", "unpack", "unpack_unprotected", "without_place",
+    "ACTIVE", "AT_RISK", "CANNOT_RECEIVE", "CANNOT_SEND", "CANNOT_START", "EVACUATION_S", "EVERY_MAX", "EVERY_MIN",
+    "HOOK_FAILS", "ISOLATION_S", "KEPT_EDIT", "LOST_LUN", "NAME", "NO_SERVICE", "NO_SNAPSHOT", "OUTDATED",
+    "PRIORITY_MAX", "RECORD_SUMMARY", "RESTART", "TAKEN", "TARGETS_MAX", "UNCHECKED", "UNFINISHED_MOVE", "UNPROTECTED",
+    "UNREACHED", "WATCHDOG", "GuestStatus", "Host", "MoveOrder", "Overview", "RecordSummary", "Schedule", "Unprotected",
+    "UnprotectedList", "decode_summary", "doubt_about", "floor_refusal", "is_accounted_for", "is_recent", "is_reported",
+    "needs_watchdog", "overview", "unpack", "unpack_unprotected", "without_place",
 ]  # fmt: skip

@@ -14,9 +14,9 @@ from corral.guests.adapters.hypervisor import JOB_S
 from corral.guests.adapters.placing import new_order as new_order
 from corral.guests.adapters.store import names_at
 from corral.guests.pure import verbs
-from corral.guests.pure.census import CENSUS, decode_census
 from corral.guests.pure.records import NAME, PRIORITY_MAX, Host, MoveOrder, Schedule, floor_refusal
 from corral.guests.pure.status import ACTIVE, NO_SERVICE, GuestStatus, Overview, doubt_about, is_reported, overview
+from corral.guests.pure.summary import RECORD_SUMMARY, decode_summary
 from corral.guests.pure.verbs import REMOVE_COPY, Reply, Request
 from corral.guests.pure.verbs import RestoreOrder as RestoreOrder
 from corral.snapshots.manifest import Manifest
@@ -61,7 +61,9 @@ def protected_names(socket: str, mounts: Mapping[str, str]) -> dict[str, str]:
             if places := {each.host.records for each in overview(await cluster.statuses(NAME)).hosts.values()}:
                 return places
             return {
-                it.datastore for each in (await cluster.statuses(CENSUS)).values() if (it := decode_census(each.data))
+                it.datastore
+                for each in (await cluster.statuses(RECORD_SUMMARY)).values()
+                if (it := decode_summary(each.data))
             }
 
     places = asyncio.run(announced())

@@ -57,12 +57,14 @@ def last_unprotected(snapshot: Snapshot, node: NodeId) -> UnprotectedList:
 
 
 def guest_list(snapshot: Snapshot) -> GuestList:
-    seen, census = guests_in(snapshot), unreported_in(snapshot)
+    seen, summary = guests_in(snapshot), unreported_in(snapshot)
     guests: dict[str, tuple[GuestStatus, Age]] = {each.name: (each, 0) for each in seen.guests}
     unprotected: list[tuple[Unprotected, Age]] = [(each, 0) for each in seen.unprotected]
     not_known = []
-    if census or ((seen.hosts or seen.silent) and not is_reported(seen)):
-        counted = f" of {count(census.guests, 'protected guest')} on the datastore {census.datastore}" if census else ""
+    if summary or ((seen.hosts or seen.silent) and not is_reported(seen)):
+        counted = (
+            f" of {count(summary.guests, 'protected guest')} on the datastore {summary.datastore}" if summary else ""
+        )
         not_known.append(f"{NO_RECORDS}{counted}, so the list may be incomplete; see `corral health`")
         guests = _without_records(snapshot, seen)
     gaps = dict(sorted(_gaps(snapshot, seen)))
@@ -94,9 +96,9 @@ def _age(snapshot: Snapshot, node: NodeId, at: float) -> Age:
 
 def _gaps(snapshot: Snapshot, seen: Overview) -> Iterator[tuple[NodeId, Gap]]:
     """Yields each node that may have guests, and that cannot tell their states."""
-    census, statuses = unreported_in(snapshot), snapshot.statuses(NAME)
+    summary, statuses = unreported_in(snapshot), snapshot.statuses(NAME)
     with_unprotected = {node for node in snapshot.known if last_unprotected(snapshot, node).states}
-    for node in without_service(snapshot, seen, census) | (with_unprotected - seen.hosts.keys()):
+    for node in without_service(snapshot, seen, summary) | (with_unprotected - seen.hosts.keys()):
         last = unpack(statuses[node].data) if node in statuses else None
         yield node, Gap("the service corral-guests does not report there", _age(snapshot, node, last.at if last else 0))
     for node, status in seen.hosts.items():
@@ -104,7 +106,7 @@ def _gaps(snapshot: Snapshot, seen: Overview) -> Iterator[tuple[NodeId, Gap]]:
             yield node, Gap("libvirt does not answer there", _age(snapshot, node, status.libvirt_at))
     standby = {each.id for each in snapshot.membership.nodes if each.standby}
     for node, missing in snapshot.not_known.items():
-        if last_unprotected(snapshot, node).states or (node not in standby and (statuses or census)):
+        if last_unprotected(snapshot, node).states or (node not in standby and (statuses or summary)):
             absences = ((it, each) for it, state in snapshot.known.items() for each in state.condition.absences)
             ages = (_age(snapshot, witness, each.since) for witness, each in absences if each.node == node)
             yield node, Gap(f"that host does not answer, as {missing.cause}", max(filter(None, ages), default=None))

@@ -12,22 +12,22 @@ from corral.guests import (
     CANNOT_RECEIVE,
     CANNOT_SEND,
     CANNOT_START,
-    CENSUS,
     HOOK_FAILS,
     KEPT_EDIT,
     LOST_LUN,
     NAME,
     NO_SNAPSHOT,
     OUTDATED,
+    RECORD_SUMMARY,
     RESTART,
     UNCHECKED,
     UNFINISHED_MOVE,
     UNREACHED,
-    Census,
     GuestStatus,
     Host,
     Overview,
-    decode_census,
+    RecordSummary,
+    decode_summary,
     floor_refusal,
     is_accounted_for,
     is_recent,
@@ -53,10 +53,10 @@ def guests_in(snapshot: Snapshot) -> Overview:
     return overview(snapshot.statuses(NAME))
 
 
-def unreported_in(snapshot: Snapshot) -> Census | None:
+def unreported_in(snapshot: Snapshot) -> RecordSummary | None:
     """Returns what the cluster remembers of its protected guests, unless their services report them."""
-    census = decode_census(snapshot.permanent.get(CENSUS, b""))
-    return None if census is None or is_accounted_for(census, guests_in(snapshot)) else census
+    summary = decode_summary(snapshot.permanent.get(RECORD_SUMMARY, b""))
+    return None if summary is None or is_accounted_for(summary, guests_in(snapshot)) else summary
 
 
 def places_of_records(snapshot: Snapshot) -> list[str]:
@@ -64,14 +64,14 @@ def places_of_records(snapshot: Snapshot) -> list[str]:
     return _places(guests_in(snapshot), unreported_in(snapshot))
 
 
-def _places(seen: Overview, census: Census | None) -> list[str]:
-    return [*([census.datastore] if census else ()), *sorted({each.host.records for each in seen.hosts.values()})]
+def _places(seen: Overview, summary: RecordSummary | None) -> list[str]:
+    return [*([summary.datastore] if summary else ()), *sorted({each.host.records for each in seen.hosts.values()})]
 
 
-def without_service(snapshot: Snapshot, seen: Overview, census: Census | None) -> set[NodeId]:
+def without_service(snapshot: Snapshot, seen: Overview, summary: RecordSummary | None) -> set[NodeId]:
     """Returns the nodes in service that are meant to run guests, and whose service does not report. A mount of the
     records with `lost=kill` shows that purpose, even if the service has never run."""
-    places = _places(seen, census)
+    places = _places(seen, summary)
     meant = {
         node
         for node, state in snapshot.known.items()
@@ -140,10 +140,10 @@ def check_guests(snapshot: Snapshot) -> Failed:
         elif guest.state == "stopped" and guest.hosts and nodes.isdisjoint(guest.hosts):
             yield CheckCode.GUEST_NOT_PROTECTED, 0, GuestAtRisk(guest.name, guest.state, REMOVED)
     yield from _check_replicas(snapshot, seen)
-    if census := unreported_in(snapshot):
-        yield CheckCode.GUEST_STATES_UNKNOWN, 0, UnknownGuests(census.datastore, census.guests)
-        yield from ((CheckCode.GUEST_REPLICA_LATE, 0, UnsentReplicas("", each, None, "")) for each in census.targets)
-    for node in without_service(snapshot, seen, census):
+    if summary := unreported_in(snapshot):
+        yield CheckCode.GUEST_STATES_UNKNOWN, 0, UnknownGuests(summary.datastore, summary.guests)
+        yield from ((CheckCode.GUEST_REPLICA_LATE, 0, UnsentReplicas("", each, None, "")) for each in summary.targets)
+    for node in without_service(snapshot, seen, summary):
         yield CheckCode.GUEST_HOST_UNFIT, node, UnfitHost("its service corral-guests does not run, or does not report")
     for node, status in seen.hosts.items():
         if status.host.problem == OUTDATED or (status.host.problem and not status.host.is_away):

@@ -241,7 +241,7 @@ def create(subject: Subject, name: str, rule: retention.Rule | None, before: str
         raise ClusterError("it is no directory")
     if not lock(subject):
         mixed = (place / MIXED for _, place in subject.places() if exists(place / MIXED))
-        notes = " ".join(map(str, (*restore_notes.notes(subject), *mixed, *subject.restore_marks())))
+        notes = " ".join(map(str, (*restore_notes.notes(subject), *mixed, *subject.restore_markers())))
         raise ClusterError(
             f"a restore of it was interrupted; repeat `corral snapshot restore`, or accept its files as they are by "
             f"removing {notes}"

@@ -212,7 +212,7 @@ def resume(subject: Subject, require_unused: Callable[[Sequence[Path]], None], t
             raise ClusterError("its directory was removed since")
         if NEXT[phase].late is Next.COMPARE:
             _require_saved(subject, note, directory.check)
-        if all(mark[2] != note.id for mark in subject.restore_marks().values()):  # A note of 0.4.0 has no mark.
+        if all(marker[2] != note.id for marker in subject.restore_markers().values()):  # A note of 0.4.0 has no marker.
             restore_notes.begin(subject, subject.find(note.snapshot), note.id)
         tell(f"that restore {restore_notes.SENTENCES['done' if directory.settle(displaces=False) else 'undone']}")
     finally:

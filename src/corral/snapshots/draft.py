@@ -21,7 +21,7 @@ from corral.snapshots.subject import (
     FREE_MIN,
     IMMUTABLE,
     MANIFEST_MAX,
-    TALLY,
+    USAGE,
     Pinned,
     Subject,
     opened,
@@ -126,7 +126,7 @@ def publish(subject: Subject, manifest: Manifest) -> None:
     """Makes a snapshot exist, whose files are all durable. It counts as made when it has been read back (SNAP-1)."""
     content, path = encoded(manifest), subject.place(manifest.datastore) / f"{manifest.id}.manifest"
     chains.link_other_datastores(subject, manifest)
-    path.with_name(TALLY).touch(0o600)  # The datastore may be full when the count comes.
+    path.with_name(USAGE).touch(0o600)  # The datastore may be full when the count comes.
     write_durably(path, content)
     try:
         read_manifest(path)

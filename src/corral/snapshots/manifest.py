@@ -165,8 +165,14 @@ def check_name(name: str) -> None:
         )
 
 
+def stored_name(kind: type) -> bytes:
+    """Returns the word for a class in the first line of its files. That is its name, unless it has `stored_as`."""
+    name: str = getattr(kind, "stored_as", kind.__name__.lower())
+    return name.encode()
+
+
 def _head(kind: type, body: bytes) -> bytes:
-    return b"corral %b 1 %08x" % (kind.__name__.lower().encode(), zlib.crc32(body))
+    return b"corral %b 1 %08x" % (stored_name(kind), zlib.crc32(body))
 
 
 def encode(content: msgspec.Struct) -> bytes:

@@ -112,9 +112,9 @@ def _disks(subject: Subject, manifest: Manifest) -> dict[str, dict[str, str]]:
 def subjects_on(mounts: dict[str, str]) -> list[dict[str, Any]]:
     found = [
         {
-            "subject": it.name(mounts), "snapshots": it.snapshots, "newest": it.tally and it.tally.newest,
+            "subject": it.name(mounts), "snapshots": it.snapshots, "newest": it.usage and it.usage.newest,
             "uuid": it.uuid, "held_bytes": it.held(), "counted": it.counted,
-            "oldest_by_hand": it.tally and it.tally.by_hand,
+            "oldest_by_hand": it.usage and it.usage.by_hand,
         }
         for it in space.summaries(mounts)
     ]  # fmt: skip

@@ -1,7 +1,7 @@
 """The files that say how far a restore has come, for the next holder of the lock and for `corral snapshot list`.
 
-The *note* describes a restore that has not ended. A *mark* names the snapshot and the result of the last restore. All
-functions block, and those that change a file need the subject's lock.
+The *note* describes a restore that has not ended. A *marker* is an empty file, whose name has for example the snapshot
+and the result of the last restore. All functions block, and those that change a file need the subject's lock.
 """
 
 import os
@@ -91,7 +91,7 @@ class Progress(NamedTuple):
 
 
 def progress(subject: Subject) -> Progress:
-    """Reads how far a restore has come, from its note, its marks and its files. This needs no lock."""
+    """Reads how far a restore has come, from its note, its markers and its files. This needs no lock."""
 
     def has_replaced(restore: Restore, index: int, inode: int) -> bool | None:
         with suppress(FileNotFoundError, ClusterError), subject.pinned(restore.paths[index]) as place:
@@ -112,41 +112,41 @@ def progress(subject: Subject) -> Progress:
     has_left = isinstance(note, Exchange) and (
         clones is not None or any(is_file(it) for top in aside.directories_of(subject) for it in all_below(top))
     )
-    results = {mark[3] for mark in subject.restore_marks().values() if mark[2] == note.id}
+    results = {marker[3] for marker in subject.restore_markers().values() if marker[2] == note.id}
     return Progress(phase_of(clones, has_left=has_left, results=results), note)
 
 
-# --- the marks, which need no space
+# --- the markers, which need no space
 
 
-def _mark(place: Path, name: str) -> None:
+def _add_marker(place: Path, name: str) -> None:
     """Gives the lock a further name, because a full datastore has no block for a new file."""
     with suppress(FileExistsError):
         os.link(place / "lock", place / name)
     sync(place)
 
 
-def _unmark(path: Path) -> None:
-    """Removes a mark durably. The flush of the next mark is not enough, because that may be on another datastore."""
+def _remove_marker(path: Path) -> None:
+    """Removes a marker durably. The flush of the next one is not enough, because that may be on another datastore."""
     with suppress(FileNotFoundError):
         path.unlink()
         sync(path.parent)
 
 
-def _marks(subject: Subject) -> list[Path]:
+def _markers(subject: Subject) -> list[Path]:
     return [each for _, place in subject.places() for each in sorted(place.iterdir()) if RESTORED.fullmatch(each.name)]
 
 
 def begin(subject: Subject, manifest: Manifest, restore_id: str) -> None:
-    """Marks the snapshot of a restore, which keeps it from deletion until `conclude`."""
-    earlier, name = _marks(subject), f"{manifest.id}.restore-{restore_id}.begun"
-    _mark(subject.place(manifest.datastore), name)
+    """Gives the snapshot of a restore the marker that keeps it from deletion until `conclude`."""
+    earlier, name = _markers(subject), f"{manifest.id}.restore-{restore_id}.begun"
+    _add_marker(subject.place(manifest.datastore), name)
     for path in (each for each in earlier if each.name != name):
-        _unmark(path)
+        _remove_marker(path)
 
 
 def _scope_of(paths: Collection[str]) -> str:
-    """Returns the name of a *scope*, which is a mark that limits MIXED to these files. It has only a digest of their
+    """Returns the name of a *scope*, which is a marker that limits MIXED to these files. It has only a digest of their
     names, because a full datastore has no block for a list."""
     return f"{MIXED}-{digest(ascii(sorted(paths)))}"
 
@@ -159,10 +159,10 @@ def mix(subject: Subject, paths: Collection[str] = ()) -> None:
     """Notes that only a restore of all files, or of exactly these `paths`, gives the subject one state again."""
     place, was_mixed = subject.place(subject.locked[0]), is_mixed(subject)
     for path in () if paths and was_mixed else _scopes(subject):
-        _unmark(path)
+        _remove_marker(path)
     if paths and (_scopes(subject) or not was_mixed):
-        _mark(place, _scope_of(paths))
-    _mark(place, MIXED)
+        _add_marker(place, _scope_of(paths))
+    _add_marker(place, MIXED)
 
 
 def is_mixed(subject: Subject) -> bool:
@@ -177,8 +177,8 @@ def conclude(subject: Subject, *, is_done: bool, only: Collection[str] = ()) -> 
         ended = [each for each in scopes if not only or each.name == _scope_of(only)]
         is_whole = not only or 0 < len(ended) == len(scopes)
         for path in [place / MIXED for _, place in subject.places() if is_whole] + ended:
-            _unmark(path)
-    for path in () if is_mixed(subject) else _marks(subject):
+            _remove_marker(path)
+    for path in () if is_mixed(subject) else _markers(subject):
         if path.suffix == ".begun":
             path.rename(path.with_suffix(".done" if is_done else ".undone"))
             path.with_name("staged").unlink(missing_ok=True)  # Version 0.5.0 makes this, and would list it as done.
@@ -190,10 +190,12 @@ def last_restore(
 ) -> dict[str, object] | None:
     """Describes the last restore for `corral snapshot list`, or returns None if none is known. `left_as` is the state
     of one that nothing will continue. This needs no lock."""
-    mark = next((RESTORED.fullmatch(each.name) for each in _marks(subject)), None)
-    outcome: Outcome = "done" if mark and mark[3] == "done" else "undone"
-    restore_id, name = (mark[2], next((it.name for it in snapshots if it.id == mark[1]), mark[1])) if mark else ("", "")
-    concluded = restore_id if mark and mark[3] != "begun" else ""  # A failure may have left its note behind.
+    marker = next((RESTORED.fullmatch(each.name) for each in _markers(subject)), None)
+    outcome: Outcome = "done" if marker and marker[3] == "done" else "undone"
+    restore_id, name = (
+        (marker[2], next((it.name for it in snapshots if it.id == marker[1]), marker[1])) if marker else ("", "")
+    )
+    concluded = restore_id if marker and marker[3] != "begun" else ""  # A failure may have left its note behind.
     phase, note = progress(subject)
     if note and note.id != concluded:
         restore_id, name = note.id, note.snapshot

@@ -46,7 +46,7 @@ NEXT: Final = {
 
 def phase_of(clones: Set[bool | None] | None, *, has_left: bool, results: Set[str]) -> Phase:
     """Returns the phase of a restore with a sound note. Once its `clones` are complete, each is True if it has replaced
-    its file, False if it is still hidden, and None if it is gone. `results` has the states of its marks."""
+    its file, False if it is still hidden, and None if it is gone. `results` has the states of its markers."""
     if clones is None:
         return Phase.LEFT if has_left else Phase.CLONING
     if "done" in results or clones == {True}:

@@ -341,8 +341,8 @@ def of_second_guest(manifest: Manifest, places: Mapping[str, str]) -> Plan:
 
 
 def _label(element: Element) -> str:
-    marks = (attribute(element, "mac", "address"), attribute(element, "target", "dev") * (element.tag == "disk"))
-    words = (element.tag.rpartition("}")[2], *(element.get(each, "") for each in ("type", "index")), *marks)
+    keys = (attribute(element, "mac", "address"), attribute(element, "target", "dev") * (element.tag == "disk"))
+    words = (element.tag.rpartition("}")[2], *(element.get(each, "") for each in ("type", "index")), *keys)
     return f"<{' '.join(filter(None, words))}>"
 
 

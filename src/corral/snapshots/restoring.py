@@ -195,10 +195,10 @@ def turn_back(subject: Subject, check: Callable[[Collection[str]], None], *, dis
 
 
 def discard(subject: Subject, paths: Collection[str], places: Collection[str] = ()) -> None:
-    """Marks the subject as mixed, and removes the files `paths`, which a restore replaces.
+    """Makes the marker `mixed`, and removes the files `paths`, which a restore replaces.
 
-    `places` has all paths of that restore, also those without a file. The mark names these if they are given, because a
-    repetition has the same `places`, but finds fewer files to remove."""
+    `places` has all paths of that restore, also those without a file. The marker names these if they are given, because
+    a repetition has the same `places`, but finds fewer files to remove."""
     mix(subject, places or paths)
     for path in paths:
         with suppress(FileNotFoundError), subject.pinned(path) as place:

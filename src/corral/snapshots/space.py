@@ -4,7 +4,7 @@ The *share* of a snapshot is the data of its files that the next snapshot lacks,
 one. So each block counts for the last snapshot that has it, and deleting the oldest snapshots frees the sum of their
 shares. It frees less if a template or a restored file has some of these blocks too, so all figures are "up to".
 
-A count reads extents, so each subject stores its result in a *tally*. That is only a cache. Its file is made with a
+A count reads extents, so each subject stores its result in a *usage file*. That is only a cache. It is made with a
 snapshot and is written in place, which also works on a full datastore. It needs no lock, because it has a checksum.
 """
 
@@ -16,7 +16,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, 
 from contextlib import ExitStack, suppress
 from itertools import pairwise
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import ClassVar, Final, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -26,7 +26,7 @@ from corral import ClusterError
 from corral.snapshots.holdings import SUBJECT_MAX, Holding, Named, holding_name, holding_on
 from corral.snapshots.manifest import Item, Manifest, decode, encode
 from corral.snapshots.replicas.results import sendable
-from corral.snapshots.subject import GUEST, MANIFEST_MAX, PART, TALLY, Pinned, Stored, Subject, opened, survey
+from corral.snapshots.subject import GUEST, MANIFEST_MAX, PART, USAGE, Pinned, Stored, Subject, opened, survey
 
 AGE_S: Final = 6 * 3600  # A comparison with the live files is repeated after this time, unless space is short.
 FRESH_S: Final = 60  # Without a comparison, a new snapshot counts as equal to the live files for so long.
@@ -43,10 +43,12 @@ class Share(msgspec.Struct, frozen=True, array_like=True):
     counted: float
 
 
-class Tally(msgspec.Struct, frozen=True):
+class Usage(msgspec.Struct, frozen=True):
     """The overview of a subject with the snapshots `ids`. `subject`, `datastore` and the time `newest` are those of the
     newest manifest. `by_hand` is the oldest snapshot that no rule deletes. `shares` lacks those that are not known.
-    `restored` has the marks of the last restore before the count."""
+    `restored` has the markers of the last restore before the count."""
+
+    stored_as: ClassVar[str] = "tally"
 
     subject: str = ""
     datastore: str = ""
@@ -57,26 +59,26 @@ class Tally(msgspec.Struct, frozen=True):
     restored: str = ""
 
 
-def _read(place: Path) -> Tally:
-    with suppress(ClusterError, OSError), (place / TALLY).open("rb") as file:
-        return decode(file.read(MANIFEST_MAX), Tally)
-    return Tally()
+def _read(place: Path) -> Usage:
+    with suppress(ClusterError, OSError), (place / USAGE).open("rb") as file:
+        return decode(file.read(MANIFEST_MAX), Usage)
+    return Usage()
 
 
-def _stored(subject: Subject) -> Tally:
-    return max((_read(place) for _, place in subject.places()), key=lambda each: each.newest, default=Tally())
+def _stored(subject: Subject) -> Usage:
+    return max((_read(place) for _, place in subject.places()), key=lambda each: each.newest, default=Usage())
 
 
-def _store(subject: Subject, tally: Tally) -> None:
-    """Writes the tally beside the last manifest, where the overview looks for it."""
+def _store(subject: Subject, usage: Usage) -> None:
+    """Writes the usage file beside the last manifest, where the overview looks for it."""
     home = [path.parent for path in subject.manifests().values()][-1:]
     for _, place in subject.places():
         with suppress(OSError):
             if place not in home:
-                (place / TALLY).unlink(missing_ok=True)
+                (place / USAGE).unlink(missing_ok=True)
                 continue
-            with open(os.open(place / TALLY, os.O_WRONLY | os.O_CREAT, 0o600), "wb") as file:
-                file.write(encode(tally))
+            with open(os.open(place / USAGE, os.O_WRONLY | os.O_CREAT, 0o600), "wb") as file:
+                file.write(encode(usage))
                 file.truncate()
 
 
@@ -86,9 +88,9 @@ def _successions(snapshots: Sequence[Manifest]) -> Iterator[tuple[Manifest, Mani
         yield each, successor
 
 
-def _valid(tally: Tally, snapshots: Sequence[Manifest]) -> dict[str, Share]:
+def _valid(usage: Usage, snapshots: Sequence[Manifest]) -> dict[str, Share]:
     following = ((each.id, successor.id if successor else "") for each, successor in _successions(snapshots))
-    return {each: share for each, after in following if (share := tally.shares.get(each)) and share.successor == after}
+    return {each: share for each, after in following if (share := usage.shares.get(each)) and share.successor == after}
 
 
 def stored_shares(subject: Subject, snapshots: Sequence[Manifest]) -> dict[str, Share]:
@@ -126,13 +128,13 @@ def _share(subject: Subject, manifest: Manifest, successor: Manifest | None, *, 
     return Share(successor.id if successor else "", dict(held), counted)
 
 
-def count(subject: Subject, max_age_s: float) -> Tally:
-    """Counts the shares that the tally lacks, and stores and returns it. It compares a snapshot with the live files if
-    that was last done more than `max_age_s` ago, or before a restore, or never. This takes their locks for moments, so
-    it is cheap only on the host that writes them."""
+def count(subject: Subject, max_age_s: float) -> Usage:
+    """Counts the shares that the usage file lacks, and stores and returns the result. It compares a snapshot with the
+    live files if that was last done more than `max_age_s` ago, or before a restore, or never. This takes their locks
+    for moments, so it is cheap only on the host that writes them."""
     ids, snapshots, old = tuple(subject.manifests()), subject.listing().snapshots, _stored(subject)
     shares, now = _valid(old, snapshots), time.time()
-    if (restored := " ".join(each.name for each in subject.restore_marks())) != old.restored:
+    if (restored := " ".join(each.name for each in subject.restore_markers())) != old.restored:
         max_age_s = 0
     for each, successor in _successions(snapshots):
         if known := shares.get(each.id):
@@ -143,14 +145,14 @@ def count(subject: Subject, max_age_s: float) -> Tally:
             shares.pop(each.id, None)
             with suppress(ClusterError, OSError):  # For example, a datastore is not mounted here.
                 shares[each.id] = _share(subject, each, successor, compares_live=is_due)
-    tally = Tally(ids=ids)
+    usage = Usage(ids=ids)
     if snapshots:
         newest = max(snapshots, key=lambda each: each.id)
         by_hand = next((Named(it.subject, it.name, it.time) for it in snapshots if not it.is_automatic), None)
-        tally = Tally(newest.subject, newest.datastore, newest.time, ids, by_hand, shares, restored)
-    if tally != old:
-        _store(subject, tally)
-    return tally
+        usage = Usage(newest.subject, newest.datastore, newest.time, ids, by_hand, shares, restored)
+    if usage != old:
+        _store(subject, usage)
+    return usage
 
 
 def left_on(subject: Subject, datastores: Collection[str]) -> list[str]:
@@ -177,13 +179,13 @@ def left_on(subject: Subject, datastores: Collection[str]) -> list[str]:
 
 
 class Summary(NamedTuple):
-    """A subject has so many `snapshots`, with files in these `places`. `tally` is None if no manifest can be read,
+    """A subject has so many `snapshots`, with files in these `places`. `usage` is None if no manifest can be read,
     and has only the fields of the newest one if they have not been counted."""
 
     key: str
     snapshots: int
     places: frozenset[Path]
-    tally: Tally | None
+    usage: Usage | None
 
     @property
     def uuid(self) -> str | None:
@@ -191,41 +193,41 @@ class Summary(NamedTuple):
 
     @property
     def is_counted(self) -> bool:
-        return self.tally is not None and len(self.tally.shares) == self.snapshots
+        return self.usage is not None and len(self.usage.shares) == self.snapshots
 
     @property
     def counted(self) -> float | None:
         """Returns the time of day after which writes may be missing in `held`."""
-        shares = self.tally.shares.values() if self.tally and self.is_counted else ()
+        shares = self.usage.shares.values() if self.usage and self.is_counted else ()
         return min((each.counted for each in shares if each.counted), default=None)
 
     def name(self, mounts: Mapping[str, str]) -> str:
         """Returns the path of a directory, or the name that a guest had at its newest snapshot."""
-        if (tally := self.tally) is None:
+        if (usage := self.usage) is None:
             return self.uuid or self.key
-        return tally.subject if self.uuid else os.path.join(mounts.get(tally.datastore, tally.datastore), tally.subject)
+        return usage.subject if self.uuid else os.path.join(mounts.get(usage.datastore, usage.datastore), usage.subject)
 
     def held(self, datastore: str = "") -> int | None:
         """Returns the sum of the shares on one datastore or on all, or None if that is not known."""
-        if self.tally is None or not self.is_counted:
+        if self.usage is None or not self.is_counted:
             return None
-        return sum(size for it in self.tally.shares.values() for on, size in it.held.items() if datastore in ("", on))
+        return sum(size for it in self.usage.shares.values() for on, size in it.held.items() if datastore in ("", on))
 
     def is_on(self, mountpoint: str) -> bool:
         return Path(mountpoint) in {each.parents[1] for each in self.places}
 
 
 def summaries(mounts: Mapping[str, str]) -> list[Summary]:
-    """Returns all subjects that have snapshots. It reads one file for each, which is its tally if that is current."""
+    """Returns all subjects that have snapshots. It reads one file for each: its usage file, if that is current."""
 
     def summary(stored: Stored) -> Summary:
         *_, home = stored.manifests.values()
-        tally: Tally | None = _read(home) if TALLY in stored.names[home] else None
-        if tally is None or tally.ids != tuple(stored.manifests) or not tally.newest:
+        usage: Usage | None = _read(home) if USAGE in stored.names[home] else None
+        if usage is None or usage.ids != tuple(stored.manifests) or not usage.newest:
             newest = stored.newest()
-            tally = Tally(newest.subject, newest.datastore, newest.time) if newest else None
+            usage = Usage(newest.subject, newest.datastore, newest.time) if newest else None
         places = (place for place, names in stored.names.items() if any(map(PART.fullmatch, names)))
-        return Summary(stored.key, len(stored.manifests), frozenset((home, *places)), tally)
+        return Summary(stored.key, len(stored.manifests), frozenset((home, *places)), usage)
 
     return survey(mounts, summary)
 
@@ -240,7 +242,7 @@ def holding_of(found: Sequence[Summary], mounts: Mapping[str, str], datastore: s
         return None
     sizes, now = [(size, each) for each in there if (size := each.held(datastore)) is not None], time.time()
     most, largest = max(sizes, key=lambda each: each[0], default=(0, there[0]))
-    by_hand = (replace(it.tally.by_hand, subject=shown(it)) for it in there if it.tally and it.tally.by_hand)
+    by_hand = (replace(it.usage.by_hand, subject=shown(it)) for it in there if it.usage and it.usage.by_hand)
     return Holding(
         sum(size for size, _ in sizes), min((each.counted or now for each in there), default=now), now, len(there),
         len(there) - len(sizes), shown(largest) * (most >= 1 << 20), min(by_hand, key=lambda it: it.time, default=None),
@@ -253,7 +255,7 @@ async def announce(
     datastores: Collection[str],
     in_thread: Callable[[Callable[[], list[Summary]]], Awaitable[list[Summary]]],
 ) -> set[str]:
-    """Renews the permanent status of these datastores. That reads the tallies of all subjects, so it leaves out and
+    """Renews the permanent status of these datastores. That reads the usage files of all subjects, so it leaves out and
     returns the datastores with many subjects whose status is recent."""
     found, recent = None, set()
     for datastore in sorted(mounts.keys() & datastores):

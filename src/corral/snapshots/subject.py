@@ -33,7 +33,7 @@ RESTORED: Final = re.compile(rf"({ID})\.restore-([\w-]+)\.(begun|done|undone)") 
 NOTE: Final = "restore"  # A restore has not ended while this file or the next one exists (restore_notes.py).
 MIXED: Final = "mixed"
 SENT: Final = "sent-"  # An empty file beside the subjects has this name, with the digest of a target.
-TALLY: Final = "tally"  # This file of a subject has the space that its snapshots hold (space.py).
+USAGE: Final = "tally"  # This file of a subject has the space that its snapshots hold (space.py).
 HOLD_S: Final = 14 * 86400  # A hold ends so long after the last contact with its target.
 FREE_MIN: Final = 0.1  # A datastore of which less is free gets no automatic snapshot, and keeps no base.
 MANIFEST_MAX: Final = 8 << 20
@@ -280,8 +280,8 @@ class Subject:
             raise ClusterError(f"several snapshots have this name; use one of {', '.join(it.id for it in found)}")
         return found[0]
 
-    def restore_marks(self) -> dict[Path, re.Match[str]]:
-        """Returns the marks of the last restore, with the parts of their names."""
+    def restore_markers(self) -> dict[Path, re.Match[str]]:
+        """Returns the markers of the last restore, with the parts of their names."""
         files = (place / name for _, place in self.places() for name in _names_in(place))
         return {path: match for path in files if (match := RESTORED.fullmatch(path.name))}
 
@@ -393,7 +393,7 @@ class Subject:
         """Raises ClusterError if a restore of one of these snapshots has not ended (SNAP-2)."""
         if any(lexists(place / name) for _, place in self.places() for name in (NOTE, MIXED)):
             for path in (
-                it for it, mark in self.restore_marks().items() if mark[1] in snapshots and mark[3] == "begun"
+                it for it, marker in self.restore_markers().items() if marker[1] in snapshots and marker[3] == "begun"
             ):
                 raise ClusterError(
                     f"a restore of this snapshot has not ended; repeat that restore, or remove {path} to give it up"

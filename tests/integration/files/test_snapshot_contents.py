@@ -180,7 +180,7 @@ def test_a_kept_disk_loses_its_bitmaps_and_no_doubt_about_its_base(top, monkeypa
     os.utime(base, (1, 1))
     guest.middle.unlink()  # This one returns, so its new time is no doubt.
     present = guest.files.sources(known, skips_missing=True)
-    plan = placing.plan(manifest, known, present=present, others=[], mark="id", asked=["vda"])
+    plan = placing.plan(manifest, known, present=present, others=[], restore_id="id", asked=["vda"])
     subject.lock()
     new = placing.restored(manifest, plan, known, "id")
     restoring.commit(subject, restoring.make_clones(subject, manifest, plan.places, "id", definition=new))
@@ -217,7 +217,7 @@ def test_a_guest_keeps_a_write_that_comes_while_its_disk_leaves(top, monkeypatch
 
     guest = Guest(top, monkeypatch)
     subject, known, present = guest.subject, guest.manifest.definition, guest.files.sources(guest.manifest.definition)
-    plan = Placing(guest.files).plan(guest.manifest, known, present=present, others=(), mark="id")
+    plan = Placing(guest.files).plan(guest.manifest, known, present=present, others=(), restore_id="id")
     work = SimpleNamespace(subject=subject, files=guest.files, in_thread=lambda it: AsyncMock(side_effect=it))
     procedure = _Guest(Mock(change=replacing), work, Record(known, 0, 0), present)
     subject.lock()
@@ -245,7 +245,9 @@ def test_the_files_that_leave_for_a_lack_of_room_make_a_snapshot_like_any_other(
     assert io(subject.path_of(former, former.items[0]), "read -P 1 0 4k")
     assert not io(guest.disk, "read -P 3 4k 4k")
     present = guest.files.sources(known)
-    plan = Placing(guest.files).plan(former := subject.find("former"), known, present=present, others=(), mark="id")
+    plan = Placing(guest.files).plan(
+        former := subject.find("former"), known, present=present, others=(), restore_id="id"
+    )
     guest.restore(former, plan.places, plan.moved)
     assert [io(guest.disk, "read -P 1 0 4k"), io(guest.disk, "read -P 3 4k 4k")] == [True, True]
     assert io(guest.base, "read -P 2 0 4k"), "SNAP-3"

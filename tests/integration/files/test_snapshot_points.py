@@ -122,7 +122,7 @@ class Sites:
 
     def plan(self, manifest, asked):
         present = self.files.sources(self.known, skips_missing=True)
-        return Placing(self.files).plan(manifest, self.known, present=present, others=(), mark="id", asked=asked)
+        return Placing(self.files).plan(manifest, self.known, present=present, others=(), restore_id="id", asked=asked)
 
     def store(self, point, *asked, is_trusted=False, discards=False):
         made = Placing(self.files).adopted(point.note.manifest, self.known, restoring.new_id(), is_trusted=is_trusted)

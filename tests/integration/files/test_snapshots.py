@@ -378,8 +378,8 @@ def state_by_content(images):
 def start_over(subject):
     for each in subject.listing().snapshots[1:]:
         subject.delete(each.id)
-    for mark in subject.place("home").glob("*.restore-*"):
-        mark.unlink()
+    for marker in subject.place("home").glob("*.restore-*"):
+        marker.unlink()
     subject.unlock()
 
 
@@ -510,11 +510,11 @@ def test_a_repetition_loses_no_file_that_appears_while_it_ends_the_restore(image
 
 
 @pytest.mark.parametrize("verb", ["list", "restore"])
-def test_the_next_command_says_how_it_ends_a_restore_without_marks(images, lost_host, monkeypatch, verb):
+def test_the_next_command_says_how_it_ends_a_restore_without_markers(images, lost_host, monkeypatch, verb):
     """Version 0.4.0 leaves only its note."""
     subject = lose_the_host_after_a_rename(images, monkeypatch)
-    for mark in subject.restore_marks():
-        mark.unlink()
+    for marker in subject.restore_markers():
+        marker.unlink()
     assert "that restore is complete" in images.run(verb, *["first"] * (verb == "restore"), node=2).stderr
     assert listed_state(images) == state_by_content(images) == "done", "SNAP-2"
 

@@ -8,8 +8,8 @@ import pytest
 
 from corral import ClusterError
 from corral.guests.pure import states
-from corral.guests.pure.census import UNPROTECTED, unpack_unprotected
 from corral.guests.pure.status import Unprotected
+from corral.guests.pure.summary import UNPROTECTED, unpack_unprotected
 from tests.support.guests import chores, faults
 from tests.support.guests.faults import virsh
 from tests.support.guests.libvirt import ASLEEP, CD, xml_of

@@ -36,7 +36,7 @@ def require_whole(world, node):
     domain = copies(world)[node]
     assert domain.stored
     assert domain.autostart
-    assert {*world.marks} == {*domain.snapshots, *domain.checkpoints}, "GUEST-9"
+    assert {*world.edit_tags} == {*domain.snapshots, *domain.checkpoints}, "GUEST-9"
 
 
 @pytest.mark.parametrize(("migrates", "stops"), [*product((False, True), repeat=2)])
@@ -178,7 +178,7 @@ def test_a_definition_that_may_be_outdated_gets_no_autostart():
         await off_with_its_host(world)
         lines = (await world.hosts[2].request("unprotect", "g")).lines
         assert "its autostart stays off" in lines[1]
-        assert (copies(world)[2].autostart, [*copies(world)[2].snapshots]) == (False, [*world.marks])
+        assert (copies(world)[2].autostart, [*copies(world)[2].snapshots]) == (False, [*world.edit_tags])
 
     faults.play(story, fencing="power")
 

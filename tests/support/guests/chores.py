@@ -59,7 +59,7 @@ async def an_old_definition_that_is_stored_again_starts_no_old_image(world):
         assert former in host.edits.values(), "GUEST-9"
         await asyncio.sleep(20)
         await host.request("stop", name)
-    world.check_marks()
+    world.check_edits()
 
 
 async def a_stop_after_a_failure_makes_no_old_definition_valid(world):
@@ -110,7 +110,7 @@ async def a_stored_disk_that_a_hot_plug_has_replaced_is_kept(world):
     with faults.power_lost(world, host):
         await runs_within(world, "g", 110)
     await asyncio.sleep(40)
-    world.check_marks()
+    world.check_edits()
     assert findings_of(host) == [KEPT_EDIT], "GUEST-9"
 
 
@@ -422,7 +422,7 @@ async def a_hot_plugged_disk_migrates_without_a_kept_edit(world):
         await world.hosts[source].request("migrate", "g", node=target)
     await asyncio.sleep(40)
     assert not any(host.edits for host in world.hosts.values())
-    world.check_marks()
+    world.check_edits()
 
 
 async def an_edit_during_the_restoration_of_the_disks_is_kept(world):
@@ -440,7 +440,7 @@ async def an_edit_during_the_restoration_of_the_disks_is_kept(world):
     await virsh(host, "change", "g", "edit")
     await runs_within(world, "g", 30)
     await asyncio.sleep(10)
-    world.check_marks()
+    world.check_edits()
 
 
 async def a_failed_mount_does_not_suspend_a_guest_with_a_hot_plugged_disk(world):
@@ -668,7 +668,7 @@ async def a_host_boots_first_after_the_copy_of_an_undefined_guest(world):
         await runs_within(world, name, 10)
 
 
-async def a_sighting_without_the_unprotected_guests_ends_no_search(world):
+async def a_image_list_without_the_unprotected_guests_ends_no_search(world):
     host = world.hosts[1]
     host.service._unprotected._images = AsyncMock(side_effect=ClusterError("libvirt is slow"))
     host.service._unprotected.images = None
@@ -722,7 +722,7 @@ async def an_unknown_file_blocks_no_start_after_an_end_that_was_seen(world):
 
 STORIES = (
     a_host_boots_first_after_the_copy_of_an_undefined_guest,
-    a_sighting_without_the_unprotected_guests_ends_no_search,
+    a_image_list_without_the_unprotected_guests_ends_no_search,
     a_host_dies_after_a_copy_that_its_service_has_not_seen,
     images_of_the_same_size_block_no_restart,
     an_unknown_file_blocks_no_start_after_an_end_that_was_seen,

@@ -14,7 +14,7 @@ from corral.guests.adapters.diskcopies import POSSIBLE_COPY
 from corral.guests.adapters.images import last_in_use
 from corral.guests.adapters.ledger import Promise
 from corral.guests.pure import rules
-from corral.guests.pure.records import NAME, Records, Sighting
+from corral.guests.pure.records import NAME, ImageList, Records
 from corral.snapshots import inventory
 from corral.snapshots.definition import Obstacle, first_tie, gravest
 from corral.snapshots.inventory import Role
@@ -151,15 +151,15 @@ class Store:
         self._host, self._world = host, host.world
         self.mountpoint = None
 
-    def use(self, mountpoint, trail):
+    def use(self, mountpoint, locations):
         self.mountpoint = mountpoint
-        is_outdated = mountpoint and len(trail) < len(self._world.abandoned_for)
+        is_outdated = mountpoint and len(locations) < len(self._world.abandoned_for)
         assert not is_outdated, f"MOVE-4: host {self._host.node} uses the records that were given up"
 
-    async def begin_on(self, datastore, mountpoint, trail):
+    async def begin_on(self, datastore, mountpoint, locations):
         await asyncio.sleep(self._world.latency())
         self._world.records.clear()
-        return *trail, trail[-1], datastore
+        return *locations, locations[-1], datastore
 
     async def _use(self):
         with effects.watched("", OSError):
@@ -180,7 +180,7 @@ class Store:
         return self._world.records.get(uuid)
 
     async def replace(self, uuid, old, new):
-        await self.write_mark()
+        await self.probe_write()
         present = self._world.records.get(uuid)
         if not self.is_same(None if isinstance(present, str) else present, old):
             effects.note_failure()
@@ -194,7 +194,7 @@ class Store:
         return True
 
     async def decide(self, changed):
-        await self.write_mark()
+        await self.probe_write()
         new = changed(Records({uuid: it for uuid, it in self._world.records.items() if not isinstance(it, str)}, {}))
         self._world.store(self._host, new.uuid, replace(new, version=new.version + 1))
         await asyncio.sleep(self._world.latency())
@@ -204,7 +204,7 @@ class Store:
     def is_same(present, old):
         return present == old
 
-    async def write_mark(self):
+    async def probe_write(self):
         await self._use()
         if self._world.is_full:
             effects.note_failure()
@@ -231,12 +231,12 @@ class Store:
         added = {*new.disks.values()} - {*guest.definition.disks.values()}
         return is_overlay(used, known) or is_merged or added.issubset(guest.definition.mirrors)
 
-    async def write_sighting(self, node, sighting):
-        await self.write_mark()
-        self._world.sightings[node] = sighting
+    async def write_image_list(self, node, image_list):
+        await self.probe_write()
+        self._world.image_lists[node] = image_list
 
-    async def sighting(self, node):
-        return self._world.sightings.get(node, Sighting())
+    async def image_list(self, node):
+        return self._world.image_lists.get(node, ImageList())
 
     async def late_overlay(self, guest, seen, mountpoints, in_use):
         world, disk = self._world, guest.definition.disks["vda"]
@@ -247,7 +247,7 @@ class Store:
             return f"the overlay {top} may have newer data"
         if rules.may_have_unknown_copy(guest, seen):
             named = {path for each in world.records.values() if not isinstance(each, str) for path in each.images}
-            named.update(path for each in world.sightings.values() for path in each.unprotected or ())
+            named.update(path for each in world.image_lists.values() for path in each.unprotected or ())
             for path, (size, at) in sorted(world.written.items()):
                 if size == world.size_of(guest.uuid) and at >= since and path not in named | world.locked_images():
                     return POSSIBLE_COPY.format(path, disk)
@@ -307,12 +307,12 @@ class Ledger:
         if entry is not None:
             self._host.entries[uuid] = entry
 
-    def trail(self, datastore):
-        return self._host.trail or (datastore,)
+    def locations(self, datastore):
+        return self._host.locations or (datastore,)
 
-    def set_trail(self, datastore, trail):
+    def set_locations(self, datastore, locations):
         self._write()
-        self._host.trail = trail
+        self._host.locations = locations
 
     def protected(self):
         return self._host.protected

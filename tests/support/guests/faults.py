@@ -358,7 +358,7 @@ async def settle(world):
 def check_end(world, touched):
     """GUEST-2: a guest runs unless an operator has stopped it, or the cause for which it stays off is shown."""
     shown = world.shown()
-    world.check_marks()
+    world.check_edits()
     for host in world.hosts.values():
         has_guest = any(each.qemu for each in host.libvirt.domains.values())
         assert has_guest or host.resets_at is None, f"GUEST-6: the watchdog of host {host.node} runs without a guest"

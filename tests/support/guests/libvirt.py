@@ -240,17 +240,17 @@ class Libvirt:
             self._find(uuid).snapshots.pop(name, None)
 
     async def change(self, uuid, kind):
-        """Edits the stored definition, or makes a snapshot or a checkpoint. Each leaves a mark, which must not get
+        """Edits the stored definition, or makes a snapshot or a checkpoint. Each leaves a tag, which must not get
         lost."""
-        domain, mark = self._find(uuid), f"<{kind}{self.world.scheduler.steps}/>"
+        domain, tag = self._find(uuid), f"<{kind}{self.world.scheduler.steps}/>"
         if domain.stored is None or (kind != "edit" and domain.live and (domain.has_job or domain.qemu != "running")):
             raise ClusterError("the domain is transient, or has a job")
         if kind == "edit":
-            domain.stored = domain.stored.replace("<devices>", f"{mark}<devices>")
+            domain.stored = domain.stored.replace("<devices>", f"{tag}<devices>")
         else:
-            getattr(domain, f"{kind}s")[mark] = mark
-        self.world.marks[mark], self.changes = uuid, self.changes + 1
-        self.world.note(f"{uuid} gets {mark} on host {self.host.node}")
+            getattr(domain, f"{kind}s")[tag] = tag
+        self.world.edit_tags[tag], self.changes = uuid, self.changes + 1
+        self.world.note(f"{uuid} gets {tag} on host {self.host.node}")
 
     async def eject(self, uuid):
         domain = self._idle(uuid)
@@ -327,7 +327,7 @@ class Libvirt:
                 domain.has_job, domain.sent = False, None
                 if domain.qemu == "paused":
                     if undefines:
-                        self.world.excuse_marks(domain)
+                        self.world.excuse_edits(domain)
                         domain.stored = None
                     self._end(domain, End.MIGRATED)
 

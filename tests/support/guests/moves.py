@@ -21,10 +21,10 @@ from corral.guests.adapters.movefiles import Plan
 from corral.guests.pure import states
 from corral.guests.pure.records import MovedFile, MoveOrder
 from corral.guests.serving import chores
-from corral.guests.serving.census import COMPARE_S
+from corral.guests.serving.locations import LOCATIONS
 from corral.guests.serving.migration import DRAIN_S
 from corral.guests.serving.moves import GuestMoves, Tools
-from corral.guests.serving.trail import TRAIL
+from corral.guests.serving.summary import COMPARE_S
 from corral.snapshots import editing
 from tests.support.guests import effects, faults
 from tests.support.guests.cluster import datastore_of
@@ -150,7 +150,7 @@ class Files:
     def destination(self, order):
         return order.to, f"/{order.to}"
 
-    def plan(self, known, order, mark, others, *, runs, **_):
+    def plan(self, known, order, unique_id, others, *, runs, **_):
         disks = ((disk, it, f"/{order.to}/{basename(it)}") for disk, it in known.disks.items())
         return Plan(tuple(MovedFile(a, b, a, b, 0, 1, True, disk * runs) for disk, a, b in disks if a != b), [])
 
@@ -455,35 +455,35 @@ async def a_guest_that_crashes_between_two_pivots_stays_protected(world):
 
 
 async def a_host_that_was_off_ignores_the_records_on_a_lun_that_has_returned(world):
-    """No other service runs that could announce the new trail."""
+    """No other service runs that could announce the new location history."""
     first, second, absent = world.hosts.values()
     await asyncio.sleep(10)
     absent.power_off()
     await first.service_process.call(first.requests.moves.abandon, MoveOrder("isos", "data"))
     await asyncio.sleep(30)
-    world.abandoned_for = second.trail
+    world.abandoned_for = second.locations
     for host in (first, second):
         host.kill_keeper(restarts=False)
     absent.boot()
     await asyncio.sleep(60)
-    assert absent.trail == ("data", "data", "isos")
+    assert absent.locations == ("data", "data", "isos")
 
 
-async def the_cluster_keeps_the_newest_trail_as_soon_as_it_can(world):
+async def the_cluster_keeps_the_newest_locations_as_soon_as_it_can(world):
     first = world.hosts[1]
     world.without_permanent = {*world.hosts}
     await asyncio.sleep(10)
     await first.service_process.call(first.requests.moves.abandon, MoveOrder("isos", "data"))
-    assert first.trail == ("data", "data", "isos")
+    assert first.locations == ("data", "data", "isos")
     world.without_permanent = set()
-    for trail in (first.trail, (*first.trail, "isos", "data")):
-        first.service.find_records(trail)
+    for locations in (first.locations, (*first.locations, "isos", "data")):
+        first.service.find_records(locations)
         await asyncio.sleep(COMPARE_S + 60)
-        assert json.loads(world.permanent[TRAIL]) == [*trail]
+        assert json.loads(world.permanent[LOCATIONS]) == [*locations]
 
 
 STORIES = (
-    the_cluster_keeps_the_newest_trail_as_soon_as_it_can,
+    the_cluster_keeps_the_newest_locations_as_soon_as_it_can,
     a_host_that_was_off_ignores_the_records_on_a_lun_that_has_returned,
     a_guest_that_crashes_between_two_pivots_stays_protected,
     a_tied_guest_keeps_its_rule_while_it_moves,

@@ -257,7 +257,7 @@ async def a_host_goes_down_although_its_killed_guest_cannot_end(world):
 
 
 async def a_host_without_its_lun_goes_down_although_its_killed_guest_cannot_end(world):
-    """This host still looks at libvirt after the kill, because it sends its testimony."""
+    """This host still looks at libvirt after the kill, because it sends its guest report."""
     world.hosts[1].kill_service()
     await asyncio.sleep(10)
     await _slow_guest_on_the_last_host(world)

@@ -93,7 +93,7 @@ async def a_member_without_its_lun_reports_the_end(world):
         await runs_within(world, "g", 70, not_on=1)
 
 
-async def a_late_testimony_clears_no_newer_start(world):
+async def a_late_guest_report_clears_no_newer_start(world):
     await world.add_guest("g", 2)
     await faults.virsh(world.hosts[2], "stop", "g")
     with faults.lun_lost(world, world.hosts[2]):
@@ -300,7 +300,7 @@ async def an_evacuation_counts_also_in_a_look_that_has_begun_before_it(world):
         await asyncio.sleep(1)
         host.libvirt.listener = None
         await host.libvirt.stop("g")
-    assert (await look).testimony.ends["g"] is End.EVACUATED, "GUEST-2"
+    assert (await look).guest_report.ends["g"] is End.EVACUATED, "GUEST-2"
 
 
 async def a_host_shuts_down_without_its_libvirt(world):
@@ -387,8 +387,8 @@ async def a_guest_that_its_home_defines_anew_keeps_its_checkpoints(world):
     await asyncio.sleep(30)
     host.service.activities.end("g", Activity.EDIT)
     await asyncio.sleep(30)
-    assert (len(world.starts), len(world.marks)) == (2, 1)
-    world.check_marks()
+    assert (len(world.starts), len(world.edit_tags)) == (2, 1)
+    world.check_edits()
 
 
 async def a_halted_guest_that_is_continued_is_killed(world):
@@ -583,7 +583,7 @@ async def an_edit_that_was_not_recorded_is_kept(world):
         await runs_within(world, "g", 15)
         await faults.virsh(world.executing("g")[0], "change", "g", "edit")
     await asyncio.sleep(30)
-    world.check_marks()
+    world.check_edits()
     assert [each.kind for each in world.hosts[1].service.me.findings] == [KEPT_EDIT]
 
 
@@ -595,7 +595,7 @@ async def an_edit_during_a_migration_is_kept(world):
     await faults.virsh(world.hosts[1], "change", "g", "edit")
     await migration
     await asyncio.sleep(10)
-    world.check_marks()
+    world.check_edits()
 
 
 async def an_edit_during_a_start_elsewhere_is_kept(world):
@@ -608,7 +608,7 @@ async def an_edit_during_a_start_elsewhere_is_kept(world):
             await asyncio.sleep(3)
         await runs_within(world, "g", 15)
     await asyncio.sleep(10)
-    world.check_marks()
+    world.check_edits()
 
 
 async def an_arriving_guest_gets_no_snapshot(world):
@@ -672,10 +672,10 @@ async def a_snapshot_that_libvirt_refuses_blocks_nothing(world):
         assert (finding.kind, finding.guests, "unsupported" in finding.text) == (CANNOT_SEND, ("g",), True)
         await world.hosts[2].request("migrate", "g", node=3)
         await asyncio.sleep(10)
-        world.check_marks()
+        world.check_edits()
         await world.hosts[3].request("migrate", "g", node=2)
         await world.hosts[2].request("unprotect", "g")
-    assert all(mark in "".join(world.hosts[2].edits.values()) for mark in world.marks), "GUEST-9"
+    assert all(tag in "".join(world.hosts[2].edits.values()) for tag in world.edit_tags), "GUEST-9"
 
 
 async def an_old_copy_never_becomes_the_valid_one(world):
@@ -686,7 +686,7 @@ async def an_old_copy_never_becomes_the_valid_one(world):
     await faults.virsh(world.hosts[2], "define", old)
     await faults.virsh(world.hosts[1], "migrate", "g", world.hosts[2], False)
     await asyncio.sleep(10)
-    world.check_marks()
+    world.check_edits()
 
 
 async def a_drain_takes_stopped_guests_and_snapshots_along(world):
@@ -701,13 +701,13 @@ async def a_drain_takes_stopped_guests_and_snapshots_along(world):
     await asyncio.sleep(10)
     assert not world.hosts[1].libvirt.domains, "GUEST-4: a drained host has a definition"
     assert not world.hosts[1].edits, "GUEST-9: a change was not taken along"
-    world.check_marks()
+    world.check_edits()
     await asyncio.sleep(130)
     for name, record in list(world.records.items()):
         await world.hosts[record.home].request("migrate", name, node=record.returns_to)
     await asyncio.sleep(10)
     assert [(each.home, each.returns_to, each.restarts) for each in world.records.values()] == [(1, 0, ())] * 2
-    world.check_marks()
+    world.check_edits()
 
 
 async def a_stopped_guest_returns_to_a_host_with_a_warning(world):
@@ -751,7 +751,7 @@ BY_KEYS = (
     guests_return_in_their_order,
     a_host_that_shuts_down_hands_its_guest_over,
     a_damaged_record_starts_nothing_and_keeps_the_self_fencing,
-    a_late_testimony_clears_no_newer_start,
+    a_late_guest_report_clears_no_newer_start,
     a_host_with_a_full_local_disk_reports_the_end,
     an_outdated_copy_does_not_start,
     a_host_shuts_down_without_its_libvirt,

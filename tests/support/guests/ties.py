@@ -31,7 +31,7 @@ async def a_hot_plugged_disk_brings_no_bridge_into_the_record(world):
         await runs_within(world, "g", 110, not_on=1)
     await asyncio.sleep(40)
     live = world.executing("g")[0].libvirt.domains["g"].live
-    assert all(each in live for each in (PLUGGED, *world.marks)), "GUEST-4"
+    assert all(each in live for each in (PLUGGED, *world.edit_tags)), "GUEST-4"
     assert not any(host.edits for host in world.hosts.values())
 
 
@@ -51,7 +51,7 @@ async def a_local_cd_and_a_device_of_one_run_are_no_ties(world):
     await virsh(world.hosts[1], "plug", "g", LOCAL_CD, True)
     await virsh(world.hosts[1], "plug", "g", USB)
     await asyncio.sleep(5)
-    with faults.lun_lost(world, world.hosts[1]):  # Its testimony has the running definition.
+    with faults.lun_lost(world, world.hosts[1]):  # Its guest report has the running definition.
         await runs_within(world, "g", 70, not_on=1)
 
 

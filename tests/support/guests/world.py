@@ -58,7 +58,7 @@ class Host:
         self.is_on = self.has_corrald = self.has_key = False
         self.has_network = self.has_lun = self.has_space = self.kills = self.has_secret = self.has_watchdog = True
         self.takes_snapshots, self.watchdog, self.armed, self.evacuation = True, "", "", EVACUATION_S
-        self.has_huge_pages, self.trail = True, ()
+        self.has_huge_pages, self.locations = True, ()
         self.boots = self.incarnation = self.failures = self.cd_failures = self.service_hangs = 0
         self.entries, self._stored, self.edits, self.protected, self.isos = {}, {}, {}, None, "working"
         self.libvirt = self.service = self.service_process = self.keeper = self.keeper_process = self.port = None
@@ -235,7 +235,7 @@ class Host:
 
 
 class World:
-    """`stopped` has the guests that must not be started, each with its host if it was stopped by hand. `marks` has
+    """`stopped` has the guests that must not be started, each with its host if it was stopped by hand. `edit_tags` has
     the guest of each edit, snapshot and checkpoint. `scratch` has the scratch files of the backups of each guest.
     `slow_images` has the seconds in which the images of a guest open. `foreign_overlays` has the time of an overlay in
     another directory that a guest does not use. A migration to one of the `deaf_hosts` stands still. `written` has the
@@ -249,13 +249,13 @@ class World:
         self.quorum_at = self.waited = 0
         self.port_delay = lambda host: 0  # after an outage of the network
         self.has_array, self.is_full, self.is_slow = True, False, False
-        self.records, self.images, self.stopped, self.marks, self.scratch = {}, {}, {}, {}, {}
+        self.records, self.images, self.stopped, self.edit_tags, self.scratch = {}, {}, {}, {}, {}
         self.starts, self.resets, self.active_at = [], [], 0
         self.slow_images, self.never_converge, self.deaf_hosts = {}, set(), set()
-        self.foreign_overlays, self.sightings, self.unseen_ends = {}, {}, set()
+        self.foreign_overlays, self.image_lists, self.unseen_ends = {}, {}, set()
         self.written, self.sizes = {}, {}
         self.permanent, self.without_permanent = {}, set()  # The corrald of these nodes refuses permanent statuses.
-        self.abandoned_for = ()  # Each shorter trail leads to a LUN that has returned after it was given up.
+        self.abandoned_for = ()  # Each shorter location history leads to a LUN that has returned after it was given up.
         self.owners = {}  # Each guest with a local disk or a device has the node of these.
         self._ports = None
 
@@ -491,31 +491,31 @@ class World:
             f"GUEST-7: host {host.node} kills the healthy guest {domain.name}"
         )
 
-    def excuse_marks(self, domain):
+    def excuse_edits(self, domain):
         """The operator deletes a definition, and with it all that is not recorded yet."""
         recorded = self.text_of(self.records[domain.name].definition)
         own = (domain.stored or "") + "".join(domain.checkpoints)
-        self.marks = {mark: uuid for mark, uuid in self.marks.items() if mark in recorded or mark not in own}
+        self.edit_tags = {tag: uuid for tag, uuid in self.edit_tags.items() if tag in recorded or tag not in own}
 
     @staticmethod
     def text_of(known):
         found = definition.unpack(known.snapshots)
         return known.xml + "".join((*found.snapshots, *found.checkpoints))
 
-    def check_marks(self):
+    def check_edits(self):
         kept = "".join(text for host in self.hosts.values() for text in host.edits.values())
-        for mark, uuid in self.marks.items():
+        for tag, uuid in self.edit_tags.items():
             record = self.records[uuid]
             # The record lacks an edit that removes a disk in use.
             waiting = self.hosts[record.home].libvirt.domains[uuid].stored if record.definition.stored_disks else ""
             if record.definition.obstacle_kind is definition.Obstacle.DISPUTED:  # The home keeps all until a decision.
                 domain = self.hosts[record.home].libvirt.domains[uuid]
                 waiting += "".join((*domain.snapshots, *domain.checkpoints))
-            assert mark in kept + waiting + self.text_of(record.definition), f"GUEST-9: {mark} of {uuid} is lost"
-            if mark not in kept and (home := self.hosts.get(record.home)):
+            assert tag in kept + waiting + self.text_of(record.definition), f"GUEST-9: {tag} of {uuid} is lost"
+            if tag not in kept and (home := self.hosts.get(record.home)):
                 domain = home.libvirt.domains[uuid]
-                has_it = mark in domain.stored or mark in domain.snapshots or mark in domain.checkpoints
-                assert has_it, f"GUEST-9: host {record.home} lacks {mark} of {uuid}"
+                has_it = tag in domain.stored or tag in domain.snapshots or tag in domain.checkpoints
+                assert has_it, f"GUEST-9: host {record.home} lacks {tag} of {uuid}"
 
     def store(self, host, uuid, record):
         old = self.records.pop(uuid, None)

@@ -57,8 +57,8 @@ PLANTS = (
     ),
     Plant("an_old_fence_counts", "GUEST-1", Restarter, "_end_of", ">= runner.incarnation", "> 0", None, 11),
     Plant(
-        "an_early_testimony_counts", "GUEST-1", rules, "end_in_testimony", "runner.since < testimony.at and ", "",
-        stories.a_late_testimony_clears_no_newer_start,
+        "an_early_report_counts", "GUEST-1", rules, "reported_end", "runner.since < guest_report.at and ", "",
+        stories.a_late_guest_report_clears_no_newer_start,
     ),
     Plant(
         "absences_add_up", "GUEST-1", Restarter, "saw", " if is_quorate and node not in members", "",

@@ -1,4 +1,4 @@
-"""The sightings, and the search for a copy of a disk that a record lacks, on real files (GUEST-4)."""
+"""The image lists, and the search for a copy of a disk that a record lacks, on real files (GUEST-4)."""
 
 import asyncio
 import fcntl
@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from corral.guests.adapters import store
 from corral.guests.adapters.qemu import FLOCK
 from corral.guests.adapters.store import Store
-from corral.guests.pure.records import End, Guest, MovedFile, Moving, Sighting, Stage
+from corral.guests.pure.records import End, Guest, ImageList, MovedFile, Moving, Stage
 from corral.snapshots.definition import Definition
 from tests.unit.guests.domains import UUID, xml_with
 
@@ -46,7 +46,7 @@ def kept(tmp_path, monkeypatch):
 def search(kept, guest):
     async def run():
         await kept.read()
-        return await kept.late_overlay(guest, await kept.sighting(guest.home), {kept.mountpoint: "data"}, ())
+        return await kept.late_overlay(guest, await kept.image_list(guest.home), {kept.mountpoint: "data"}, ())
 
     return asyncio.run(run())
 
@@ -72,7 +72,7 @@ def test_a_file_with_a_known_purpose_is_no_copy(kept, tmp_path):
     asyncio.run(kept.replace(OTHER, None, replace(other, moving=Moving("1", Stage.MIRRORING, (moved,)))))
     image(tmp_path / "overlay", "qcow2", "64M", "-b", "db", "-F", "qcow2")
     for node in 1, 2:
-        asyncio.run(kept.write_sighting(node, Sighting(1, unprotected=frozenset([image(tmp_path / f"desk{node}")]))))
+        asyncio.run(kept.write_image_list(node, ImageList(1, unprotected=frozenset([image(tmp_path / f"desk{node}")]))))
     with open(path := image(tmp_path / "in-use"), "rb") as file:
         fcntl.fcntl(file, fcntl.F_OFD_SETLK, FLOCK.pack(fcntl.F_RDLCK, os.SEEK_SET, 100, 1, 0))  # QEMU takes this lock.
         assert search(kept, guest) == ""
@@ -90,37 +90,37 @@ def test_neither_a_linked_disk_nor_a_point_of_a_replica_is_a_copy(kept, tmp_path
 
 
 @needs_qemu
-def test_a_copy_stays_in_doubt_if_only_the_sighting_has_it(kept, tmp_path):
+def test_a_copy_stays_in_doubt_if_only_the_image_list_has_it(kept, tmp_path):
     guest, copy = record(UUID, image(tmp_path / "web")), image(tmp_path / "copy")
-    asyncio.run(kept.write_sighting(1, Sighting(time.time() + 60, frozenset([copy]), frozenset())))
+    asyncio.run(kept.write_image_list(1, ImageList(time.time() + 60, frozenset([copy]), frozenset())))
     assert copy in search(kept, guest)
 
 
 @needs_qemu
-def test_the_sightings_work_beside_those_of_the_previous_release(kept, tmp_path):
+def test_the_image_lists_work_beside_those_of_the_previous_release(kept, tmp_path):
     guest, desk = record(UUID, image(tmp_path / "web")), image(tmp_path / "desk")
     asyncio.run(kept.read())
     (file := tmp_path / ".guests/sighting.1").write_bytes(zlib.compress(b'{"at":5.0,"images":["/a"]}'))
-    assert asyncio.run(kept.sighting(1)) == Sighting(5, frozenset(["/a"]))
+    assert asyncio.run(kept.image_list(1)) == ImageList(5, frozenset(["/a"]))
     assert search(kept, guest) == "", "its unprotected guests are not known"
-    asyncio.run(kept.write_sighting(1, Sighting(6, frozenset(["/b"]), frozenset())))
+    asyncio.run(kept.write_image_list(1, ImageList(6, frozenset(["/b"]), frozenset())))
     assert msgspec.json.decode(zlib.decompress(file.read_bytes()))["images"] == ["/b"]
     assert file.resolve().parent.name == "sightings"
     assert desk in search(kept, guest)
 
 
-def test_a_sighting_that_hangs_delays_neither_the_records_nor_another_sighting(kept, tmp_path, monkeypatch):
+def test_a_image_list_that_hangs_delays_neither_the_records_nor_another_image_list(kept, tmp_path, monkeypatch):
     async def run():
-        await kept.write_sighting(2, Sighting(5))
+        await kept.write_image_list(2, ImageList(5))
         os.mkfifo(pipe := tmp_path / ".guests/sighting.1")
-        hanging = asyncio.create_task(kept.sighting(1))
+        hanging = asyncio.create_task(kept.image_list(1))
         try:
             await asyncio.sleep(0)
             async with asyncio.timeout(10):
-                assert (await kept.get(UUID), await kept.sighting(2)) == (None, Sighting(5))
-                assert await hanging == Sighting()
+                assert (await kept.get(UUID), await kept.image_list(2)) == (None, ImageList(5))
+                assert await hanging == ImageList()
         finally:
             os.close(os.open(pipe, os.O_WRONLY))
 
-    monkeypatch.setattr(store, "SIGHTING_S", 0.5)
+    monkeypatch.setattr(store, "IMAGE_LIST_S", 0.5)
     asyncio.run(run())

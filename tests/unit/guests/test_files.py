@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from corral.guests.adapters import images, ledger, store, tpm
 from corral.guests.adapters.store import Store
 from corral.guests.pure import recording
-from corral.guests.pure.records import Guest, Sighting
+from corral.guests.pure.records import Guest, ImageList
 from corral.snapshots import definition, editing
 from corral.snapshots.definition import Copy, Obstacle
 from tests.unit.guests.domains import UUID, qcow2, xml_with
@@ -93,7 +93,7 @@ def test_a_full_datastore_gives_its_reserve_to_the_records(kept, tmp_path, monke
         asyncio.run(kept.decide(lambda _: GUEST))
     needed = 2 * store.RESERVE
     with pytest.raises(OSError, match="No space"):
-        asyncio.run(kept.write_mark())
+        asyncio.run(kept.probe_write())
 
 
 def test_records_that_other_users_could_write_are_refused(kept, tmp_path):
@@ -179,7 +179,7 @@ def test_a_late_overlay_is_found_in_any_directory(tmp_path, monkeypatch):
 
     def search(guest, *in_use):
         return asyncio.run(
-            Store().late_overlay(guest, Sighting(), {str(tmp_path / "gone"): "gone", str(tmp_path): "data"}, in_use)
+            Store().late_overlay(guest, ImageList(), {str(tmp_path / "gone"): "gone", str(tmp_path): "data"}, in_use)
         )
 
     (tmp_path / "a/b").mkdir(parents=True)
@@ -207,20 +207,20 @@ def test_an_overlay_is_harmless_if_its_own_disk_was_written_later(tmp_path, age,
     guest = Guest(replace(GUEST.definition, disks={"vda": str(busy), "vdb": str(idle)}), 1, recorded_at=1000)
     os.utime(idle, (0, 1000))
     os.utime(qcow2(tmp_path / "backups/monday", busy), (0, time.time() - age))
-    assert (images.late_overlay(guest, Sighting(), str(tmp_path), ()) == "") == is_harmless
+    assert (images.late_overlay(guest, ImageList(), str(tmp_path), ()) == "") == is_harmless
 
 
 def test_an_overlay_is_harmless_if_its_disk_was_seen_in_use_later(kept, tmp_path):
     """GUEST-2, GUEST-4"""
 
     def blocks():
-        return bool(images.late_overlay(guest, asyncio.run(kept.sighting(1)), str(tmp_path), ()))
+        return bool(images.late_overlay(guest, asyncio.run(kept.image_list(1)), str(tmp_path), ()))
 
     guest = recorded(tmp_path, base := qcow2(tmp_path / "web"))
     qcow2(tmp_path / "monday", base)
     assert blocks()
     for seconds, image, is_doubtful in ((60, f"{base}.another-image", True), (1, base, True), (60, base, False)):
-        asyncio.run(kept.write_sighting(1, Sighting(time.time() + seconds, frozenset([str(image)]))))
+        asyncio.run(kept.write_image_list(1, ImageList(time.time() + seconds, frozenset([str(image)]))))
         assert blocks() == is_doubtful
     os.truncate(tmp_path / ".guests/sighting.1", 20)
     assert blocks()
@@ -238,7 +238,7 @@ def test_the_search_leaves_an_image_alone_that_is_in_use_through_a_link(tmp_path
     guest, other = recorded(tmp_path, qcow2(tmp_path / "web")), qcow2(tmp_path / "other")
     asked, stat = [], os.stat
     monkeypatch.setattr(os, "stat", lambda path, **options: asked.append(path) or stat(path, **options))
-    images.late_overlay(guest, Sighting(), str(tmp_path), [f"{tmp_path}/images/other"])
+    images.late_overlay(guest, ImageList(), str(tmp_path), [f"{tmp_path}/images/other"])
     assert str(tmp_path) in asked
     assert str(other) not in asked
 

@@ -11,9 +11,18 @@ from msgspec.structs import replace
 
 from corral.cli.main import main
 from corral.deploy.commands import sparing
-from corral.guests import CENSUS, NAME, UNPROTECTED, Census, GuestStatus, Host, Unprotected, unpack_unprotected
-from corral.guests.pure.census import UNPROTECTED_MAX, pack_unprotected
+from corral.guests import (
+    NAME,
+    RECORD_SUMMARY,
+    UNPROTECTED,
+    GuestStatus,
+    Host,
+    RecordSummary,
+    Unprotected,
+    unpack_unprotected,
+)
 from corral.guests.pure.status import HostStatus, LastKnown, pack
+from corral.guests.pure.summary import UNPROTECTED_MAX, pack_unprotected
 from corral.ipc import answers
 from corral.ipc.condition import Absence, KeptStatus
 from corral.monitor.guestlist import guest_list
@@ -35,7 +44,10 @@ def host(node, guests=(OFF, WEB), *, is_fresh=True, has_records=True, absences=(
 
 
 def cluster(changed):
-    permanent = {CENSUS: msgspec.json.encode(Census("data", 2)), UNPROTECTED.format(2): pack_unprotected([DESK])}
+    permanent = {
+        RECORD_SUMMARY: msgspec.json.encode(RecordSummary("data", 2)),
+        UNPROTECTED.format(2): pack_unprotected([DESK]),
+    }
     return replace(snapshot_of({node: host(node) for node in (1, 2, 3)} | changed), permanent=permanent)
 
 

@@ -15,7 +15,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from corral import ClusterError
-from corral.guests import CENSUS, hook
+from corral.guests import RECORD_SUMMARY, hook
 from corral.guests.adapters import hookfile, hypervisor, settings
 from corral.guests.adapters.hypervisor import Hypervisor
 from corral.guests.adapters.ledger import Ledger
@@ -314,7 +314,7 @@ def test_the_service_needs_the_hook_for_any_record_and_for_the_records_of_anothe
         world.records["g"] = "it is damaged"
         assert await needs_hook(world)
         world.records.clear()
-        world.permanent[CENSUS] = b'{"datastore": "lost", "guests": 1}'
+        world.permanent[RECORD_SUMMARY] = b'{"datastore": "lost", "guests": 1}'
         assert await needs_hook(world, 65)
         world.permanent.clear()
         assert not await needs_hook(world, 95)
@@ -347,10 +347,10 @@ def test_a_host_without_the_records_admits_no_guest_that_was_protected_while_it_
     faults.play(story)
 
 
-def test_a_service_that_has_not_read_the_census_yet_leaves_the_hook_alone():
+def test_a_service_that_has_not_read_the_summary_yet_leaves_the_hook_alone():
     async def story(world):
         host, seen = world.hosts[2], set()
-        world.permanent[CENSUS] = b'{"datastore": "other", "guests": 1}'
+        world.permanent[RECORD_SUMMARY] = b'{"datastore": "other", "guests": 1}'
         host.kill_service()
         host.libvirt.needs_hook = None
         for _ in range(100):

@@ -409,15 +409,15 @@ def test_an_unknown_guest_may_need_a_working_datastore(has_records, guests, sile
 # --- the records
 
 
-def follow(mounts, trail, call):
-    """Uses the records as a service does that knows this trail. Returns the result, and their datastore."""
+def follow(mounts, locations, call):
+    """Uses the records as a service does that knows this location history. Returns the result, and their datastore."""
     kept = Store()
     while True:
-        kept.use(str(mounts[trail[-1]]), trail)
+        kept.use(str(mounts[locations[-1]]), locations)
         try:
-            return asyncio.run(call(kept)), trail[-1]
+            return asyncio.run(call(kept)), locations[-1]
         except Moved as moved:
-            trail = moved.trail
+            locations = moved.locations
 
 
 @pytest.mark.slow
@@ -446,7 +446,7 @@ def test_all_hosts_use_the_same_records_after_a_move_that_ends_at_any_write(moun
 
 
 @caught_by("MOVE-4", test_all_hosts_use_the_same_records_after_a_move_that_ends_at_any_write)
-def test_plant_the_trail_is_not_read(patch):
+def test_plant_the_locations_are_not_read(patch):
     patch.setattr(store, "_require_present", lambda *_: None)
 
 
@@ -460,7 +460,7 @@ def test_a_move_replaces_no_other_records(mounts):
 
 def test_new_records_do_not_replace_the_copies_of_an_interrupted_move(mounts):
     follow(mounts, ("new",), lambda it: it.replace(UUID, None, guest_with(mounts)))
-    store._write_trail(mounts["new"] / hook.DIRECTORY, ("old", "old"))
+    store._write_locations(mounts["new"] / hook.DIRECTORY, ("old", "old"))
     with pytest.raises(ClusterError, match="rename that directory"):
         asyncio.run(Store().begin_on("new", str(mounts["new"]), ("old",)))
     assert (mounts["new"] / hook.DIRECTORY / UUID).read_bytes()
@@ -484,9 +484,9 @@ def test_new_records_begin_on_the_datastore_that_the_lost_ones_had_left(mounts, 
     with monkeypatch.context() as patch, suppress(OSError):
         patch.setattr(store, "_write", write_until_the_end)
         begin()
-    trail = begin()
-    assert len(trail) > len(lost)
+    locations = begin()
+    assert len(locations) > len(lost)
     assert follow(mounts, ("old",), lambda it: it.read()) == (Records({}, {}), "old")
-    follow(mounts, trail, lambda it: it.replace(UUID, None, guest_with(mounts)))
-    assert begin() == trail
-    assert follow(mounts, trail, lambda it: it.get(UUID))[0] is not None
+    follow(mounts, locations, lambda it: it.replace(UUID, None, guest_with(mounts)))
+    assert begin() == locations
+    assert follow(mounts, locations, lambda it: it.get(UUID))[0] is not None

@@ -406,7 +406,7 @@ def test_only_damage_puts_a_point_in_doubt(site, code, is_damage, monkeypatch):
     monkeypatch.setattr(os, "preadv", read)
     sent = site.sender().send()
     assert (sent.doubt == "damaged", "cannot check" not in sent.warning, len(site.points()) == 2) == (is_damage,) * 3
-    site.points()[0].mark.unlink(missing_ok=True)
+    site.points()[0].marker.unlink(missing_ok=True)
     _, damaged, unchecked = operations.verify_points(str(site.points()[0].path), print)
     assert (bool(damaged), bool(unchecked)) == (is_damage, not is_damage)
     assert bool(points.doubts(site.points()[0].subject)) == is_damage

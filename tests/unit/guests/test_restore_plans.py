@@ -60,7 +60,7 @@ class Site:
 
     def restore(self, known, *asked, others=()):
         placing, present = Placing(self.files), self.files.sources(known, skips_missing=True) if known else []
-        plan = placing.plan(self.manifest, known, present=present, others=others, mark="new", asked=asked)
+        plan = placing.plan(self.manifest, known, present=present, others=others, restore_id="new", asked=asked)
         self.new = placing.restored(self.manifest, plan, known)
         self.plan = restore_plan.compared(plan, known or self.manifest.definition, self.new)
         return {os.path.basename(it.name): " ".join(filter(None, (it.action, it.reason))) for it in plan.files}

@@ -229,11 +229,11 @@ def test_each_block_counts_for_the_last_snapshot_that_has_it(site):
     space.count(site.subject, 0)
     assert (site.compared[:], quick(site)) == ([str(site.live)], [1, 2, 4, 7])
     site.subject.lock()
-    site.subject.delete("two")  # A released version leaves the tally alone.
+    site.subject.delete("two")  # A released version leaves the usage file alone.
     assert quick(site) == [None, 4, None]
     space.count(site.subject, math.inf)
     assert (len(site.compared), quick(site)) == (1, [2, 4, 6])
-    os.truncate(site.subject.place("data") / space.TALLY, 40)
+    os.truncate(site.subject.place("data") / space.USAGE, 40)
     assert quick(site) == [None] * 3
 
 

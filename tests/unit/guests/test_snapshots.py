@@ -169,7 +169,7 @@ def test_a_restore_replaces_only_the_files_that_the_guest_alone_writes(tmp_path,
     present = [Source(f"data/{name}", "data", name != "below.qcow2") for name in written]
     (mountpoint / "link").symlink_to("foreign.raw")
     others, renamed = [definitions.parse(domain_xml(mountpoint / "link"))], replace(definition, name="renamed")
-    planned = partial(Placing(files).plan, known=renamed, present=present, others=others, mark="new")
+    planned = partial(Placing(files).plan, known=renamed, present=present, others=others, restore_id="new")
     plan = planned(manifest)
     names = ["own.raw", "deleted.raw", "foreign.new-2.raw", "below.new-3.qcow2", "changed.new-4", "middle.new-5"]
     assert [*plan.places.values()] == [f"data/{name}" for name in names], "SNAP-3"

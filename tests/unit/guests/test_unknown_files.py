@@ -13,7 +13,7 @@ from msgspec.structs import replace
 import corral
 from corral.cli.main import main
 from corral.guests.adapters import images
-from corral.guests.pure.records import Guest, Sighting
+from corral.guests.pure.records import Guest, ImageList
 from corral.real.paths import exists
 from corral.snapshots import definition, directory_restore, paths, restore_notes
 from corral.snapshots.manifest import Item, Manifest
@@ -109,7 +109,7 @@ def test_an_error_is_no_proof_that_the_images_of_a_guest_were_deleted(tmp_path, 
     with pytest.raises(OSError, match="Input/output"):
         images.is_successor(with_disk(older), guest)
     with pytest.raises(OSError, match="Input/output"):
-        images.late_overlay(guest, Sighting(), str(tmp_path), ())
+        images.late_overlay(guest, ImageList(), str(tmp_path), ())
     fail_at(monkeypatch, tmp_path)
     with pytest.raises(OSError, match="Input/output"):
         images.doubt(guest.definition, ())

@@ -38,7 +38,7 @@ from corral.deploy.steps.requests import (
 )
 from corral.deploy.waiting import Tell, Wait, steady_snapshot, wait_configured, wait_until, why_inactive
 from corral.gfs.disk.superblock import lock_table
-from corral.guests import CENSUS, LOST_LUN
+from corral.guests import LOST_LUN, RECORD_SUMMARY
 from corral.ipc.answers import SET_STATUS
 from corral.ipc.condition import MountCondition
 from corral.monitor.guests import unreported_in
@@ -180,10 +180,10 @@ class Datastores:
     def remove(self, name: str, confirm: Callable[[str], None], *, force: bool = False) -> str:
         """`force` is for a lost LUN. The calls that wait in its mounts then fail, and the cluster forgets that guests
         are protected if their records are on that datastore."""
-        census = unreported_in(self._snapshot)
-        forgets = force and census is not None and census.datastore == name
+        summary = unreported_in(self._snapshot)
+        forgets = force and summary is not None and summary.datastore == name
         if forgets and self._config.datastore(name) is None and not self._mounts(name):
-            self._forget(CENSUS)  # An interrupted command has done the rest.
+            self._forget(RECORD_SUMMARY)  # An interrupted command has done the rest.
             return f"the cluster no longer expects records of protected guests on the datastore {name}"
         self._require_known(name)
         known, mounts = self._config.datastore(name), [mount for _, mount in self._mounts(name)]
@@ -211,7 +211,7 @@ class Datastores:
             hosts.perform("remove its mount point", Follow(known), quiet=True)
         luns.wait_unmounted(hosts, self._site.socket(), name)
         if forgets:
-            self._forget(CENSUS)
+            self._forget(RECORD_SUMMARY)
         self._tell_absent("forgets it" if known else "needs this command again")
         settings = self._config.fence.reservations
         if settings is not None:

@@ -16,10 +16,10 @@ from corral.monitor.status import mounts_in
 
 def _records_on(snapshot: Snapshot, name: str) -> str:
     """Returns a sentence if the datastore has records of protected guests, or ""."""
-    seen, census = guests_in(snapshot), unreported_in(snapshot)
+    seen, summary = guests_in(snapshot), unreported_in(snapshot)
     text = f"the datastore {name} has the records of the protected guests"
-    if census is not None and census.datastore == name:
-        return f"{text} ({count(census.guests, 'guest')}), and no service corral-guests reports them"
+    if summary is not None and summary.datastore == name:
+        return f"{text} ({count(summary.guests, 'guest')}), and no service corral-guests reports them"
     return text if seen.guests and any(each.host.records == name for each in seen.hosts.values()) else ""
 
 
@@ -37,10 +37,10 @@ def before_stop(snapshot: Snapshot, name: str, *, force: bool) -> list[str]:
 
 def before_removal(snapshot: Snapshot, name: str, *, works: bool, force: bool) -> list[str]:
     """`works` is set if a host can use the datastore. `force` overrides the refusals for which no drain is possible."""
-    seen, census, warnings = guests_in(snapshot), unreported_in(snapshot), []
+    seen, summary, warnings = guests_in(snapshot), unreported_in(snapshot), []
     drain, doubt = f"move them with `corral datastore drain {name}`", doubt_about(seen, name)
     if records := _records_on(snapshot, name):
-        if works and (census is None or census.datastore != name):
+        if works and (summary is None or summary.datastore != name):
             lost = f". If its LUN is lost, its mounts must fail first ({LOST_LUN})" * force
             raise ClusterError(f"{records}; {drain}{lost}")
         if not force:
@@ -48,13 +48,13 @@ def before_removal(snapshot: Snapshot, name: str, *, works: bool, force: bool) -
                 f"{records}; start those services and {drain}, or use --force for a lost LUN ({LOST_LUN})"
             )
         warnings.append(f"warning: {records}. These guests lose their protection, and need the steps in {LOST_LUN}")
-    elif census is not None:
+    elif summary is not None:
         doubt = (
             f"a protected guest may still need the datastore {name}, because no service corral-guests reports the "
-            f"records on {census.datastore}; see `corral health`"
+            f"records on {summary.datastore}; see `corral health`"
         )
     if doubt and not records:
-        if works and (seen.guests or census) and not force:  # Otherwise the cluster may have no protected guests.
+        if works and (seen.guests or summary) and not force:  # Otherwise the cluster may have no protected guests.
             raise ClusterError(doubt)
         warnings.append(f"warning: {doubt}")
     if works and (users := [each.name for each in seen.guests if name in each.datastores]):
@@ -70,14 +70,14 @@ def before_removal(snapshot: Snapshot, name: str, *, works: bool, force: bool) -
 def before_giving_up(snapshot: Snapshot, name: str, *, is_configured: bool) -> None:
     """Refuses `datastore drain --lost` while the cluster still has the datastore `name`, or expects the records of
     the guests on any datastore. Otherwise valid records could be given up (MOVE-4)."""
-    census = unreported_in(snapshot)
-    if census is not None and census.datastore != name:
+    summary = unreported_in(snapshot)
+    if summary is not None and summary.datastore != name:
         raise ClusterError(
-            f"the records of the protected guests are on the datastore {census.datastore}; start corral-guests on a "
+            f"the records of the protected guests are on the datastore {summary.datastore}; start corral-guests on a "
             "host that has used them there"
         )
     mounts = (each for state in snapshot.known.values() for each in mounts_in(state) or ())
-    if is_configured or census is not None or any(each.filesystem == name for each in mounts):
+    if is_configured or summary is not None or any(each.filesystem == name for each in mounts):
         raise ClusterError(
             f"the cluster still has the datastore {name}. If it works, drain it without --lost. If its LUN is lost, "
             f"first run `corral datastore remove {name} --force` ({LOST_LUN})"
@@ -104,9 +104,9 @@ def before_retirement(snapshot: Snapshot, node: NodeId, label: str) -> list[str]
 
 def before_standby(snapshot: Snapshot, node: NodeId, label: str) -> None:
     """Refuses the standby of a node that may run protected guests, and has no service that could migrate them."""
-    seen, census = guests_in(snapshot), unreported_in(snapshot)
+    seen, summary = guests_in(snapshot), unreported_in(snapshot)
     guests = [each.name for each in seen.guests if each.node == node and each.state in ACTIVE]
-    if (guests or census) and node in without_service(snapshot, seen, census):
+    if (guests or summary) and node in without_service(snapshot, seen, summary):
         raise ClusterError(
             f"{named(guests) or 'protected guests'} cannot migrate from node {label}, because its service "
             "corral-guests does not run. Start it there, or use --force, which may leave them off"

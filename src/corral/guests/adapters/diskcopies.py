@@ -14,7 +14,7 @@ from typing import Final
 from corral.guests.adapters.images import late_files
 from corral.guests.adapters.movefiles import HIDDEN
 from corral.guests.adapters.qemu import FLOCK
-from corral.guests.pure.records import Guest, Sighting
+from corral.guests.pure.records import Guest, ImageList
 from corral.snapshots.definition import Definition, format_of
 from corral.snapshots.paths import exists
 from corral.snapshots.qcow2 import MAGIC, backing_file
@@ -24,10 +24,10 @@ SECTOR: Final = 512  # QEMU rounds the size of a raw image up to this unit.
 POSSIBLE_COPY: Final = "the file {} may be a newer copy of its disk {}, as after `virsh blockcopy`"
 
 
-def late_copy(guest: Guest, seen: Sighting, mountpoint: str, named: Collection[str]) -> str:
+def late_copy(guest: Guest, seen: ImageList, mountpoint: str, named: Collection[str]) -> str:
     """Returns a sentence about a file that may have replaced a disk of the guest, or "". Such a file has the virtual
     size of that disk, and was written after the disk was last seen in use. It is not among the images `named` by
-    records and sightings, and no QEMU has it open. Raises OSError if a file cannot be read."""
+    records and image lists, and no QEMU has it open. Raises OSError if a file cannot be read."""
     for path, disks in late_files(guest, seen, mountpoint, named):
         with suppress(FileNotFoundError):
             sizes = _sizes(path)  # The format of a copy is not known.

@@ -27,7 +27,7 @@ from corral.snapshots.subject import OF_CORRAL, Subject, opened
 
 LINKS_MAX: Final = 40
 CLONED: Final = (Kind.DISK, Kind.BOOT, Kind.NVRAM, Kind.TPM)
-MARK: Final = re.compile(r"\.\d{8}-\d{6}-[0-9a-f]{4}-\d+")  # An earlier restore or move has added this to a name.
+ID_SUFFIX: Final = re.compile(r"\.\d{8}-\d{6}-[0-9a-f]{4}-\d+")  # An earlier restore or move has added this to a name.
 # These doubts only ask which image has the newest data. The pause of a running guest shows which images it uses.
 SETTLED_BY_PAUSE: Final = (Obstacle.NEWER_OVERLAY, Obstacle.CHANGED_BACKING)
 FLOCK: Final = struct.Struct("hhqqi4x")
@@ -35,11 +35,11 @@ FLOCK: Final = struct.Struct("hhqqi4x")
 log = logging.getLogger("corral.guests")
 
 
-def marked(path: PurePath, mark: str, index: int) -> PurePath:
-    """Returns another name for a file whose path is taken, such as web.MARK-0.qcow2 for web.qcow2. `mark` is the id of
-    a restore or a move, and replaces that of an earlier one."""
-    plain = PurePath(MARK.sub("", path.name))
-    return path.with_name(f"{plain.stem[:50]}.{mark}-{index}{plain.suffix[:8]}")
+def with_id(path: PurePath, unique_id: str, index: int) -> PurePath:
+    """Returns another name for a file whose path is taken, such as web.ID-0.qcow2 for web.qcow2. `unique_id` belongs to
+    a restore or a move, and replaces the id of an earlier one."""
+    plain = PurePath(ID_SUFFIX.sub("", path.name))
+    return path.with_name(f"{plain.stem[:50]}.{unique_id}-{index}{plain.suffix[:8]}")
 
 
 def require_known_disks(known: Definition, *, is_running: bool) -> None:

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from corral import ClusterError
 from corral.guests.hook import is_below
-from corral.guests.pure.records import Guest, Sighting
+from corral.guests.pure.records import Guest, ImageList
 from corral.snapshots import chains, inventory
 from corral.snapshots.definition import Definition, Obstacle, first_tie, format_of, gravest
 from corral.snapshots.inventory import VARSTORE_LABEL, Kind, Reference, Role
@@ -269,13 +269,13 @@ def overlays(definition: Definition, in_use: Collection[str]) -> Iterator[str]:
                     yield path
 
 
-def last_in_use(disk: str, guest: Guest, seen: Sighting) -> float:
+def last_in_use(disk: str, guest: Guest, seen: ImageList) -> float:
     """Returns the latest time of day at which the guest is known to have used the image `disk` without an overlay.
     `seen` is the list of images in use that the guest's last host has stored."""
     return max(guest.recorded_at, seen.at - SWITCH_S) if disk in seen.images else guest.recorded_at
 
 
-def late_overlay(guest: Guest, seen: Sighting, mountpoint: str, in_use: Collection[str]) -> str:
+def late_overlay(guest: Guest, seen: ImageList, mountpoint: str, in_use: Collection[str]) -> str:
     """Searches a datastore for an overlay that the guest may have written to after its disks were last recorded.
     Returns a sentence about that overlay, or ""."""
     for path, disks in late_files(guest, seen, mountpoint, in_use):
@@ -286,7 +286,7 @@ def late_overlay(guest: Guest, seen: Sighting, mountpoint: str, in_use: Collecti
 
 
 def late_files(
-    guest: Guest, seen: Sighting, mountpoint: str, in_use: Collection[str]
+    guest: Guest, seen: ImageList, mountpoint: str, in_use: Collection[str]
 ) -> Iterator[tuple[str, list[str]]]:
     """Yields each file on a datastore to which the guest may have switched, with the disks that it may have replaced.
 

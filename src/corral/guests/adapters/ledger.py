@@ -13,7 +13,7 @@ from typing import Final, final
 import msgspec
 
 from corral.guests.hook import PROTECTED, listed_guests
-from corral.guests.pure.records import End, Trail
+from corral.guests.pure.records import End, LocationHistory
 from corral.snapshots.durable import sync_directory, write_durably
 from corral.snapshots.paths import matching
 
@@ -104,14 +104,14 @@ class Ledger:
     def set_protected(self, uuids: Collection[str]) -> None:
         write_durably(self._state / PROTECTED, "".join(f"{uuid}\n" for uuid in sorted(uuids)).encode())
 
-    def trail(self, datastore: str) -> Trail:
+    def locations(self, datastore: str) -> LocationHistory:
         """Returns the places of the records, for a service whose command names this datastore."""
         with suppress(FileNotFoundError, msgspec.DecodeError):
-            return tuple(msgspec.json.decode((self._state / f"{datastore}.trail").read_bytes(), type=Trail))
+            return tuple(msgspec.json.decode((self._state / f"{datastore}.trail").read_bytes(), type=LocationHistory))
         return (datastore,)
 
-    def set_trail(self, datastore: str, trail: Trail) -> None:
-        write_durably(self._state / f"{datastore}.trail", msgspec.json.encode(trail))
+    def set_locations(self, datastore: str, locations: LocationHistory) -> None:
+        write_durably(self._state / f"{datastore}.trail", msgspec.json.encode(locations))
 
     def keep_edit(self, uuid: str, digest: str, xml: str) -> None:
         """Stores a definition that is about to be removed from libvirt. The file stays until the operator deletes

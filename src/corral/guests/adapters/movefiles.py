@@ -17,7 +17,7 @@ from pathlib import PurePath
 from typing import Final, NamedTuple, final
 
 from corral import ClusterError
-from corral.guests.adapters.guestfiles import GuestFiles, is_of_corral, marked
+from corral.guests.adapters.guestfiles import GuestFiles, is_of_corral, with_id
 from corral.guests.adapters.images import behind
 from corral.guests.adapters.mirrors import copies_on_read
 from corral.guests.pure.records import MovedFile, MoveOrder, Moving
@@ -79,13 +79,13 @@ class MoveFiles:
         return path, name
 
     def plan(
-        self, known: Definition, order: MoveOrder, mark: str, others: Collection[Definition], *, runs: bool,
+        self, known: Definition, order: MoveOrder, unique_id: str, others: Collection[Definition], *, runs: bool,
         absent: Collection[str] = (), moves_filter: bool = False, check: Callable[[], None] = lambda: None,
     ) -> Plan:  # fmt: skip
         """Chooses the files of the guest `known` that move, and their new paths. A file keeps its path below the mount
-        point. If that is taken, its name gets `mark`. `others` has the other protected guests, and `absent` the disks
-        that the running guest lacks. `moves_filter` is from `Mirrors`. `check` can end the comparison with an existing
-        copy by an error."""
+        point. If that is taken, its name gets `unique_id`. `others` has the other protected guests, and `absent` the
+        disks that the running guest lacks. `moves_filter` is from `Mirrors`. `check` can end the comparison with an
+        existing copy by an error."""
         top, top_name = self.destination(order)
         sources = {each.path: each for each in (*self._media(known), *self._files.sources(known))}
         foreign, moved, left = self._files.used_by(others), dict[str, MovedFile](), []
@@ -105,7 +105,7 @@ class MoveFiles:
                 backing = add(lower, lower.named) if lower else base
                 below = _kept_part(source.path)
                 if f"{top}/{below}" in taken or not self._can_use(source, f"{top}/{below}", order.bandwidth, check):
-                    below = marked(below, mark, len(moved))
+                    below = with_id(below, unique_id, len(moved))
                 taken.add(f"{top}/{below}")
                 status, new_name = self._status(source.path), os.path.join(top_name, below)
                 moved[source.path] = MovedFile(

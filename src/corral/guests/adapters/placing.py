@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from corral import ClusterError
 from corral.guests import hook
-from corral.guests.adapters.guestfiles import GuestFiles, marked, tpm_states
+from corral.guests.adapters.guestfiles import GuestFiles, tpm_states, with_id
 from corral.guests.pure.verbs import RestoreOrder
 from corral.snapshots import definition as definitions
 from corral.snapshots import editing, history, identity, inventory, restore_plan, restoring
@@ -92,13 +92,13 @@ class Placing:
         directories = {in_new_state(path) or path: owner for path, owner in manifest.directories.items()}
         return replace(manifest, definition=new, directories=directories), places
 
-    def adopted(self, point: Manifest, known: Definition, mark: str, *, is_trusted: bool) -> Adoption:
-        """Describes a point as a snapshot of the guest `known`. New files have `mark` in their names."""
+    def adopted(self, point: Manifest, known: Definition, restore_id: str, *, is_trusted: bool) -> Adoption:
+        """Describes a point as a snapshot of the guest `known`. New files have `restore_id` in their names."""
 
         def beside(path: str, index: int) -> str:
-            return str(marked(PurePath(path), mark, FILES_MAX + index))  # `plan` uses the lower numbers.
+            return str(with_id(PurePath(path), restore_id, FILES_MAX + index))  # `plan` uses the lower numbers.
 
-        return GuestAdoption(self._subject, point, known, mark, self._files.source_at, beside).run(
+        return GuestAdoption(self._subject, point, known, restore_id, self._files.source_at, beside).run(
             is_trusted=is_trusted
         )
 
@@ -109,11 +109,11 @@ class Placing:
         *,
         present: Collection[Source],
         others: Iterable[Definition],
-        mark: str,
+        restore_id: str,
         asked: Collection[str] = (),
     ) -> Plan:
         """Plans the restore of a guest with the definition `known`, or without a record. It has the files `present`
-        now. A file that must not be replaced gets a neighbour with `mark` in its name. This changes nothing."""
+        now. A file that must not be replaced gets a neighbour with `restore_id` in its name. This changes nothing."""
         old = manifest.definition
         assert old is not None
         files = (each for it in (old, known or old) for each in inventory.files(it.xml) if each.kind is Kind.DISK)
@@ -131,14 +131,17 @@ class Placing:
         fixed = {path for path in items if any(hook.is_below(path, each) for each in states)}
         written = {each.path for each in present if each.is_written}
         facts = Present(known, keys, written, self._files.used_by(others), missing, unchanged, fixed)
-        plan = restore_plan.of_guest(manifest, facts, asked, lambda path, at: str(marked(PurePath(path), mark, at)))
+        plan = restore_plan.of_guest(
+            manifest, facts, asked, lambda path, at: str(with_id(PurePath(path), restore_id, at))
+        )
         kept = {each.path for each in plan.files if each.action is Action.KEEP}
         self._require_items(manifest, kept | {name for name, key in keys.items() if key in kept or asked})
         return plan
 
-    def restored(self, manifest: Manifest, plan: Plan, known: Definition | None, mark: str = "") -> Definition:
-        """Returns the definition of the guest after the restore `mark`. It keeps the name of its present one, and the
-        recorded times of the backing files that stay, because these show a commit that was not recorded (GUEST-4)."""
+    def restored(self, manifest: Manifest, plan: Plan, known: Definition | None, restore_id: str = "") -> Definition:
+        """Returns the definition of the guest after the restore `restore_id`. It keeps the name of its present one, and
+        the recorded times of the backing files that stay, because these show a commit that was not recorded
+        (GUEST-4)."""
         old, moved = manifest.definition, plan.moved
         assert old is not None
         right = {it.path for it in plan.files if it.reason is Reason.UNCHANGED and not plan.keeps_definition}
@@ -155,4 +158,6 @@ class Placing:
             element.text = known.name
         is_same = not moved and known.name == old.name
         new = definitions.parse(old.xml if is_same and not has_other_drives else tostring(root, "unicode"))
-        return history.rewind(replace(new, snapshots=old.snapshots * is_same, backups=old.backups, backing=times), mark)
+        return history.rewind(
+            replace(new, snapshots=old.snapshots * is_same, backups=old.backups, backing=times), restore_id
+        )

@@ -29,14 +29,14 @@ from corral.guests.adapters import diskcopies, images, needs
 from corral.guests.adapters.threads import Threads
 from corral.guests.hook import DIRECTORY
 from corral.guests.pure import rules
-from corral.guests.pure.records import Guest, Records, Sighting, Trail
+from corral.guests.pure.records import Guest, ImageList, LocationHistory, Records
 from corral.snapshots.definition import Definition
 from corral.snapshots.durable import sync_directory, write_whole
 from corral.snapshots.paths import exists, is_symlink
 
 UUID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
-SIGHTING: Final = re.compile(r"sighting\.([0-9]+)")
-SIGHTING_S: Final = 2  # A start waits at most this long for a sighting, whose host may have lost its paths.
+IMAGE_LIST: Final = re.compile(r"sighting\.([0-9]+)")
+IMAGE_LIST_S: Final = 2  # A start waits at most this long for an image list, whose host may have lost its paths.
 RECORD_MAX: Final = 1 << 20
 RESERVE: Final = 4 << 20  # A file of this size makes room for records on a full datastore.
 PIECE: Final = 128 << 10  # It shrinks by so much at a time, because the guests take all space that a record leaves.
@@ -46,7 +46,7 @@ LISTINGS: Final = 4
 READERS: Final = 8
 
 _in_thread: Final = Threads(1)
-_for_sightings: Final = Threads(1)  # A frozen datastore delays writes, and the records must still be read.
+_for_image_lists: Final = Threads(1)  # A frozen datastore delays writes, and the records must still be read.
 # The images may be on other datastores, which can hang while that of the records works.
 _for_times: Final = Threads(1)
 _for_starts: Final = Threads(4)
@@ -79,18 +79,18 @@ def _stamp(file: Path | str | int) -> object:
 
 
 class Moved(OSError):
-    """The records have a newer trail than the one that the store has got."""
+    """The records have a newer location history than the one that the store has got."""
 
-    def __init__(self, trail: Trail) -> None:
-        super().__init__(errno.ESTALE, f"the records have just moved to the datastore {trail[-1]}; try again")
-        self.trail: Final = trail
+    def __init__(self, locations: LocationHistory) -> None:
+        super().__init__(errno.ESTALE, f"the records have just moved to the datastore {locations[-1]}; try again")
+        self.locations: Final = locations
 
 
 class Place(NamedTuple):
-    """The mount point of the datastore at the end of a trail. It is None while that datastore must not be used."""
+    """The mount point of the last datastore in `locations`. It is None while that datastore must not be used."""
 
     mountpoint: str | None
-    trail: Trail
+    locations: LocationHistory
 
     def directory(self) -> Path:
         if (mountpoint := self.mountpoint) is None or not os.path.ismount(mountpoint):
@@ -116,20 +116,20 @@ class Store:
         # Each set of datastores has its own threads, so that one that hangs delays only its own guests.
         self._for_images: Final = defaultdict[frozenset[str], Threads](lambda: Threads(4))
         self._for_searches: Final = defaultdict[str, Threads](lambda: Threads(4))
-        self._for_sighting_of: Final = defaultdict[int, Threads](lambda: Threads(1))
-        self._sighted: list[int] = []  # These nodes have a sighting.
+        self._for_image_list_of: Final = defaultdict[int, Threads](lambda: Threads(1))
+        self._with_image_lists: list[int] = []  # These nodes have an image list.
         self._compared_at = -math.inf
 
     @property
     def mountpoint(self) -> str | None:
         return self._place.mountpoint
 
-    def use(self, mountpoint: str | None, trail: Trail) -> None:
+    def use(self, mountpoint: str | None, locations: LocationHistory) -> None:
         """Sets the `Place` of the records. A call that is under way keeps the former one."""
-        self._place = Place(mountpoint, trail)
+        self._place = Place(mountpoint, locations)
 
     def _enter(self) -> tuple[Place, Path]:
-        if (place := self._place).trail != self._cached_from.trail:
+        if (place := self._place).locations != self._cached_from.locations:
             self._cached, self._cached_from, self._compared_at = {}, place, -math.inf
         return place, place.directory()
 
@@ -147,7 +147,7 @@ class Store:
                 _provide_reserve(directory / "reserve")
         if (listed := _stamp(directory)) != self._listed:
             names = os.listdir(directory)
-            self._sighted = [int(found[1]) for found in map(SIGHTING.fullmatch, names) if found]
+            self._with_image_lists = [int(found[1]) for found in map(IMAGE_LIST.fullmatch, names) if found]
             # A listing may miss a name that is replaced meanwhile, so the known names are tried too.
             for uuid in {*filter(UUID.fullmatch, names), *self._cached}:
                 if uuid not in self._cached or self._cached[uuid][0] != _stamp(f"{directory}/{uuid}"):
@@ -204,14 +204,14 @@ class Store:
         return new
 
     @_in_thread
-    def write_mark(self) -> None:
+    def probe_write(self) -> None:
         """Writes a small file durably, which proves that this host can still write to the LUN. All records are
         durable afterwards."""
         with self._locked() as directory:
             _write(directory / "mark", b"\n")
 
-    @_for_sightings
-    def write_sighting(self, node: int, sighting: Sighting) -> None:
+    @_for_image_lists
+    def write_image_list(self, node: int, image_list: ImageList) -> None:
         """Stores the list of images that are in use on a host. The file is overwritten in place, because a rename would
         lock a directory that all hosts use. The checksum of zlib detects a torn write, and zlib ignores trailing bytes
         from an earlier, longer list.
@@ -222,7 +222,7 @@ class Store:
         if not exists(directory / "sightings"):
             (directory / "sightings").mkdir(0o700, exist_ok=True)
         with open(os.open(directory / name, os.O_WRONLY | os.O_CREAT, 0o600), "wb") as file:
-            file.write(zlib.compress(msgspec.json.encode(sighting)))
+            file.write(zlib.compress(msgspec.json.encode(image_list)))
             file.flush()
             os.fsync(file.fileno())
         if not is_symlink(link := directory / f"sighting.{node}"):
@@ -230,17 +230,17 @@ class Store:
             link.symlink_to(name)
             sync_directory(directory)
 
-    async def sighting(self, node: int) -> Sighting:
-        """Returns the last sighting of a host, or an empty one if that cannot be read in time."""
+    async def image_list(self, node: int) -> ImageList:
+        """Returns the last image list of a host, or an empty one if that cannot be read in time."""
 
         def read() -> bytes:
             return (self._place.directory() / f"sighting.{node}").read_bytes()
 
         with suppress(OSError, zlib.error, msgspec.DecodeError):
-            async with asyncio.timeout(SIGHTING_S):
-                packed = await self._for_sighting_of[node](read)()
-            return msgspec.json.decode(zlib.decompress(packed), type=Sighting)
-        return Sighting()
+            async with asyncio.timeout(IMAGE_LIST_S):
+                packed = await self._for_image_list_of[node](read)()
+            return msgspec.json.decode(zlib.decompress(packed), type=ImageList)
+        return ImageList()
 
     @contextmanager
     def _locked(self) -> Iterator[Path]:
@@ -251,13 +251,13 @@ class Store:
 
     @_in_thread
     def move_to(self, datastore: str, mountpoint: str) -> None:
-        """Moves all records to another datastore. The copies become valid with the new trail in the old directory. All
-        further calls then raise Moved, until `use` gets that trail."""
+        """Moves all records to another datastore. The copies become valid with the new location history in the old
+        directory. All further calls then raise Moved, until `use` gets that history."""
         place, old = self._enter()
-        if datastore == place.trail[-1]:
+        if datastore == place.locations[-1]:
             _require_present(place, old)
             return
-        new, before = Place(mountpoint, place.trail).directory(), (*place.trail, place.trail[-1])
+        new, before = Place(mountpoint, place.locations).directory(), (*place.locations, place.locations[-1])
         with _lock(min(old, new)), _lock(max(old, new)):
             _require_present(place, old)
             _clear(new, datastore, before)
@@ -266,18 +266,18 @@ class Store:
             _provide_reserve(new / "reserve")
             sync_directory(new)
             for directory in (old, new):
-                _write_trail(directory, (*before, datastore))
-            for path in _records_in(old):  # The old records must stay invalid even if their trail is removed.
+                _write_locations(directory, (*before, datastore))
+            for path in _records_in(old):  # The old records must stay invalid even if the file `trail` is removed.
                 os.truncate(path, 0)
 
     @_in_thread
-    def begin_on(self, datastore: str, mountpoint: str, trail: Trail) -> Trail:
+    def begin_on(self, datastore: str, mountpoint: str, locations: LocationHistory) -> LocationHistory:
         """Makes an empty directory of records on `datastore`, in place of the lost one on the last datastore of
-        `trail`. Returns the new, longer trail. The lost directory cannot be marked as outdated, so the caller must make
-        sure that no host mounts its datastore (MOVE-4)."""
-        new, before = Place(mountpoint, trail).directory(), (*trail, trail[-1])
+        `locations`. Returns the new, longer history. The lost directory cannot be marked as outdated, so the caller
+        must make sure that no host mounts its datastore (MOVE-4)."""
+        new, before = Place(mountpoint, locations).directory(), (*locations, locations[-1])
         with _lock(new):
-            if _trail_in(new) != (*before, datastore):  # Otherwise another host, or an interrupted call, has done it.
+            if _locations_in(new) != (*before, datastore):  # Otherwise another host or an earlier call has done it.
                 if any(each.stat().st_size for each in _records_in(new)):
                     raise ClusterError(
                         f"{new} has other records, or the copies of an interrupted drain. They have the XML of their "
@@ -286,7 +286,7 @@ class Store:
                 _clear(new, datastore, before)
                 _provide_reserve(new / "reserve")
                 sync_directory(new)
-                _write_trail(new, (*before, datastore))
+                _write_locations(new, (*before, datastore))
         return *before, datastore
 
     async def examine(self, definition: Definition, places: Mapping[str, str], in_use: Collection[str]) -> Definition:
@@ -297,10 +297,10 @@ class Store:
         return await self._for_images[images.likely_datastores(new, places)](images.is_successor)(new, guest)
 
     async def late_overlay(
-        self, guest: Guest, seen: Sighting, places: Mapping[str, str], in_use: Collection[str]
+        self, guest: Guest, seen: ImageList, places: Mapping[str, str], in_use: Collection[str]
     ) -> str:
         """Searches all datastores for an overlay or a copy that may have newer data than the recorded disks of a guest.
-        Returns a sentence about that file, or "". `seen` is the sighting of the guest's last host."""
+        Returns a sentence about that file, or "". `seen` is the image list of the guest's last host."""
         named = await self._named_images(guest, seen) if rules.may_have_unknown_copy(guest, seen) else None
 
         def find(mountpoint: str) -> str:
@@ -315,12 +315,13 @@ class Store:
 
         return max(await asyncio.gather(*map(search, places)), default="")
 
-    async def _named_images(self, guest: Guest, seen: Sighting) -> set[str]:
-        """Returns the images that the last read records and the sightings of all hosts name."""
+    async def _named_images(self, guest: Guest, seen: ImageList) -> set[str]:
+        """Returns the images that the last read records and the image lists of all hosts name."""
         records = (record for _, record in list(self._cached.values()) if isinstance(record, Guest))
         named = guest.images.union(*(each.images for each in records))
-        sightings = await asyncio.gather(*(self.sighting(node) for node in self._sighted if node != guest.home))
-        return named.union(*(each.unprotected or () for each in (seen, *sightings)))
+        others = (node for node in self._with_image_lists if node != guest.home)
+        image_lists = await asyncio.gather(*map(self.image_list, others))
+        return named.union(*(each.unprotected or () for each in (seen, *image_lists)))
 
     @_for_times
     def refreshed(self, definitions: Sequence[Definition]) -> list[Definition]:
@@ -377,7 +378,7 @@ def names_at(mountpoint: str, datastore: str) -> dict[str, str] | None:
             break
     with ThreadPoolExecutor(READERS) as pool:
         names = {uuid: name for found in pool.map(name_of, sorted(uuids)) for uuid, name in found.items()}
-    return names if _trail_in(directory)[-1:] in ((), (datastore,)) else None  # MOVE-4
+    return names if _locations_in(directory)[-1:] in ((), (datastore,)) else None  # MOVE-4
 
 
 @contextmanager
@@ -392,37 +393,37 @@ def _records_in(directory: Path) -> list[Path]:
     return [each for each in directory.iterdir() if UUID.fullmatch(each.name)]
 
 
-def _trail_in(directory: Path) -> tuple[str, ...]:
+def _locations_in(directory: Path) -> tuple[str, ...]:
     try:
-        return tuple(msgspec.json.decode((directory / "trail").read_bytes(), type=Trail))
+        return tuple(msgspec.json.decode((directory / "trail").read_bytes(), type=LocationHistory))
     except FileNotFoundError:
         return ()
     except msgspec.DecodeError, ValueError:
         raise OSError(errno.EIO, f"{directory}/trail is damaged; remove it if the records are there") from None
 
 
-def _write_trail(directory: Path, trail: Trail) -> None:
-    _write(directory / "trail", msgspec.json.encode(trail))
+def _write_locations(directory: Path, locations: LocationHistory) -> None:
+    _write(directory / "trail", msgspec.json.encode(locations))
     sync_directory(directory)
 
 
-def _clear(directory: Path, datastore: str, before: Trail) -> None:
+def _clear(directory: Path, datastore: str, before: LocationHistory) -> None:
     """Empties the directory of records on `datastore`, to which the records are about to move. It first writes the
-    trail `before`, which ends with their present datastore, so that no service uses this directory yet. Raises
-    ClusterError if the directory has records that may be in use."""
-    trail = _trail_in(directory)
-    if len(trail) > len(before) or (trail[-1:] in ((), (datastore,)) and _records_in(directory)):
+    location history `before`, which ends with their present datastore, so that no service uses this directory yet.
+    Raises ClusterError if the directory has records that may be in use."""
+    locations = _locations_in(directory)
+    if len(locations) > len(before) or (locations[-1:] in ((), (datastore,)) and _records_in(directory)):
         raise ClusterError(f"{directory} has other records; remove that directory if no service uses it")
-    _write_trail(directory, before)
+    _write_locations(directory, before)
     for path in _records_in(directory):
         path.unlink()
 
 
 def _require_present(place: Place, directory: Path) -> None:
-    """Raises Moved if the directory has a newer trail (MOVE-4)."""
-    if len(trail := _trail_in(directory)) > len(place.trail):
-        sync_directory(directory)  # The writer of that trail may have died before it was durable.
-        raise Moved(trail)
+    """Raises Moved if the directory has a newer location history (MOVE-4)."""
+    if len(locations := _locations_in(directory)) > len(place.locations):
+        sync_directory(directory)  # The writer of that location history may have died before it was durable.
+        raise Moved(locations)
 
 
 def _next_version(guest: Guest) -> bytes:

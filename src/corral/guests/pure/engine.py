@@ -134,7 +134,7 @@ class Restarter:
             guest = replace(guest, starter=0)
         if guest.destination and guest.home == me.node and guest.uuid not in facts.migrating:
             guest = replace(guest, destination=0)
-        if (own := guest.runner_on(me.node)) and (end := rules.end_in_testimony(guest, own, me, is_own=True)):
+        if (own := guest.runner_on(me.node)) and (end := rules.reported_end(guest, own, me, is_own=True)):
             # The result of a start that is under way shows whether an unknown end was only a failed start.
             is_undecided = end is End.UNKNOWN and guest.uuid in facts.starting
             guest = guest if is_undecided else rules.ended(guest, own, end, facts.label, me)
@@ -174,7 +174,7 @@ class Restarter:
 
     def _end_of(self, facts: Facts, guest: Guest, runner: Runner) -> End | None:
         """Returns how the QEMU on another host has ended, or None if it may still run (GUEST-1)."""
-        if (host := facts.others.get(runner.node)) and (end := rules.end_in_testimony(guest, runner, host)):
+        if (host := facts.others.get(runner.node)) and (end := rules.reported_end(guest, runner, host)):
             return end
         is_off = facts.off.get(runner.node, 0) >= runner.incarnation
         return End.LOST if is_off or 0 < runner.ends_after <= self._absence(facts, runner.node) else None

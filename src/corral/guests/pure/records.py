@@ -24,7 +24,7 @@ OUTDATED: Final = "its service corral-guests is older than 0.5.0"
 RESTART: Final = "systemctl try-restart 'corral-guests@*'"
 
 # The records have been on these datastores, and are on the last one now. Of two such lists, the longer one is newer.
-Trail = Annotated[tuple[str, ...], msgspec.Meta(min_length=1)]
+LocationHistory = Annotated[tuple[str, ...], msgspec.Meta(min_length=1)]
 
 
 def needs_watchdog(proofs: Collection[str]) -> bool:
@@ -266,7 +266,7 @@ class Records(NamedTuple):
         return {path for guest in others for path in guest.definition.disks.values()}
 
 
-class Sighting(msgspec.Struct, frozen=True):
+class ImageList(msgspec.Struct, frozen=True):
     """The images that the running guests of a host were seen to use as their disks, no earlier than the time of day
     `at`. If an overlay or a copy of such an image has not changed since then, the guest has not switched to that file.
 
@@ -295,7 +295,7 @@ class Domain(NamedTuple):
     autostart: bool = False
 
 
-class Testimony(msgspec.Struct, frozen=True):
+class GuestReport(msgspec.Struct, frozen=True):
     """The report of a host about its guests, by UUID. The host has asked its libvirt no earlier than `at`. `images` has
     the result of `definition.image_digests` for the present or the last run of each guest. `causes` has the reason for
     which corral has killed a guest."""
@@ -340,7 +340,7 @@ class Host(msgspec.Struct, frozen=True, tag="host"):
     set for maintenance.
 
     `memory` is the number of bytes that its protected guests may use together. A host that cannot write the records
-    adds a report about its guests in `testimony`, so that the other hosts record the ends of its guests."""
+    adds its `guest_report`, so that the other hosts record the ends of its guests."""
 
     node: int
     boot: str
@@ -353,10 +353,10 @@ class Host(msgspec.Struct, frozen=True, tag="host"):
     is_away: bool = False
     records: str = ""  # The host keeps the records on the datastore of this name.
     has_records: bool = False
-    testimony: Testimony | None = None
+    guest_report: GuestReport | None = msgspec.field(default=None, name="testimony")
     version: int = 2  # A service of 0.5.0 gives no guest with a rule to a host that announces less.
     findings: tuple[Finding, ...] = ()
-    trail: tuple[str, ...] = ()  # This is the `Trail` of the records.
+    locations: tuple[str, ...] = msgspec.field(default=(), name="trail")  # This is a `LocationHistory`, or empty.
     plans_restores: bool = False  # Each service from version 0.5.0 on sets this.
 
     @property
@@ -368,7 +368,7 @@ def with_floor(host: Host) -> Host:
     """Returns the announcement of another service, marked as unable to take guests if it is older than 0.5.0.
 
     GUEST-12  A service before version 0.5.0 gets no guest, no request and no duty, and no guest migrates away from it.
-              Its runners and its testimony count as those of any host, so its guests never run twice.
+              Its runners and its guest report count as those of any host, so its guests never run twice.
 
     Nothing can stop such a service, and its guests go on. So it counts as a host that cannot use the records, and not
     as an absent one."""

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from corral import ClusterError
 from corral.guests.pure import intent as moves
 from corral.guests.pure.recording import in_place_of, is_behind
-from corral.guests.pure.records import TARGETS_MAX, End, Guest, Host, Restoring, Runner, Schedule, Sighting, Wanted
+from corral.guests.pure.records import TARGETS_MAX, End, Guest, Host, ImageList, Restoring, Runner, Schedule, Wanted
 from corral.snapshots.definition import Definition, Obstacle, digest, image_digests, replaces_disk
 from corral.snapshots.replicas.results import Replica
 
@@ -124,16 +124,16 @@ def with_runner(guest: Guest, runner: Runner) -> Guest:
     return replace(guest, runners=(*guest.runners_beside(runner.node), runner))
 
 
-def end_in_testimony(guest: Guest, runner: Runner, host: Host, *, is_own: bool = False) -> End | None:
+def reported_end(guest: Guest, runner: Runner, host: Host, *, is_own: bool = False) -> End | None:
     """Returns how the QEMU of a runner has ended, if a later report of its host shows that. An earlier report proves
     nothing, because libvirt may have started the guest since."""
-    testimony = host.testimony
-    if testimony is None:
+    guest_report = host.guest_report
+    if guest_report is None:
         return None
-    end = testimony.ends.get(guest.uuid, End.UNKNOWN)
+    end = guest_report.ends.get(guest.uuid, End.UNKNOWN)
     if runner.boot == host.boot:
-        return end if runner.since < testimony.at and guest.uuid not in testimony.active else None
-    if runner.incarnation >= host.incarnation and not is_own:  # The testimony may be from an earlier boot.
+        return end if runner.since < guest_report.at and guest.uuid not in guest_report.active else None
+    if runner.incarnation >= host.incarnation and not is_own:  # The guest report may be from an earlier boot.
         return None
     return end if end in (End.STOPPED, End.MIGRATED, End.EVACUATED) else End.LOST
 
@@ -141,21 +141,21 @@ def end_in_testimony(guest: Guest, runner: Runner, host: Host, *, is_own: bool =
 def with_reported_images(guest: Guest, runner: Runner, host: Host) -> Guest:
     """Blocks the restart of a guest if its host cannot write the records, and reports an image or an obstacle that the
     record lacks (GUEST-4). Returns the new record. That host lifts the block when it can record the change itself."""
-    known, testimony = guest.definition, host.testimony
-    if testimony is None or guest.home != host.node or not runner.is_up:
+    known, guest_report = guest.definition, host.guest_report
+    if guest_report is None or guest.home != host.node or not runner.is_up:
         return guest
     stored = known.stored_disks if known.stored_disks and runner.boot != host.boot else {}
     # The target of a recorded block job counts as new, because the guest may have switched to it.
     recorded = image_digests(replace(known, mirrors=())).union(map(digest, (*stored.values(), known.obstacle)))
-    reported = testimony.images.get(guest.uuid, frozenset())
+    reported = guest_report.images.get(guest.uuid, frozenset())
     is_known = recorded | moves.harmless_digests(guest, reported) >= reported
     return guest if is_known else replace(guest, definition=replace(known, obstacle=Obstacle.UNRECORDED.value))
 
 
-def may_have_unknown_copy(guest: Guest, seen: Sighting) -> bool:
+def may_have_unknown_copy(guest: Guest, seen: ImageList) -> bool:
     """Returns whether a guest may have switched to a copy of a disk that its last host could not report (GUEST-4).
-    `seen` is the sighting of that host. A host that outlives the QEMU reports its last images. A sighting of version
-    0.5.0 lacks the unprotected guests, whose disks would all pass for copies."""
+    `seen` is the image list of that host. A host that outlives the QEMU reports its last images. An image list of
+    version 0.5.0 lacks the unprotected guests, whose disks would all pass for copies."""
     is_reported = not guest.definition.was_running or guest.end in (End.CRASHED, End.EVACUATED)
     return not is_reported and (seen.unprotected is not None or not seen.at)
 
@@ -180,7 +180,8 @@ def ended(guest: Guest, runner: Runner, end: End, label: Label, reporter: Host |
     wanted = Wanted.FAILED if end in (End.UNKNOWN, End.MIGRATED) else Wanted.ON
     attempts = () if end in (End.EVACUATED, End.LOST) else guest.attempts
     reason = REASONS[end].format(label(runner.node))
-    if end is End.CRASHED and reporter and reporter.testimony and (cause := reporter.testimony.causes.get(guest.uuid)):
+    report = reporter.guest_report if reporter else None
+    if end is End.CRASHED and report and (cause := report.causes.get(guest.uuid)):
         reason = KILLED.format(label(runner.node), cause)
     elif end in (End.CRASHED, End.FAILED) and runner.is_incoming and guest.runners:
         reason = UNARRIVED.format(label(runner.node))  # libvirt kills the QEMU of the destination after an abort.

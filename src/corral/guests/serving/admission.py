@@ -17,7 +17,7 @@ from corral.snapshots import definition as definitions
 from corral.snapshots.definition import Definition
 
 ADMIT_S: Final = 45
-MARK_S: Final = 15  # For a migration, libvirt calls the hook with "prepare" within this time after "migrate".
+ARRIVAL_S: Final = 15  # For a migration, libvirt calls the hook with "prepare" within this time after "migrate".
 REMOVAL_S: Final = 20
 ASK_S: Final = 5  # The other members must send their statuses within this time.
 
@@ -55,7 +55,7 @@ class Admission:
         last read the records (GUEST-1). The statuses show all protected guests. A host that cannot read the records
         either still reports the protected guests that may run there."""
         service = self._service
-        is_known = any(it.testimony and given.uuid in it.testimony.images for it in service.peers.hosts.values())
+        is_known = any(it.guest_report and given.uuid in it.guest_report.images for it in service.peers.hosts.values())
         with suppress(ClusterError, TimeoutError):  # A host that reaches no other member has no working datastore.
             async with asyncio.timeout(ASK_S):
                 is_known |= is_protected(overview(await self._cluster.statuses(NAME)), given)
@@ -85,7 +85,7 @@ class Admission:
         not defined here, because `virsh migrate --offline` causes that call too, and only defines the guest."""
         service = self._service
         announced = service.activities.end(given.uuid, Activity.ARRIVAL)
-        is_announced = announced is not None and service.machine.clock() < announced + MARK_S
+        is_announced = announced is not None and service.machine.clock() < announced + ARRIVAL_S
         if is_announced and not service.hypervisor.is_defined(given.name):
             return Start.MIGRATION
         return Start.BY_SERVICE if given.uuid in service.activities.guests(Activity.START) else Start.BY_HAND

@@ -43,7 +43,7 @@ NO_QEMU: Final = "it cannot find the QEMU of the guest {} by its pid file, so it
 MORE: Final = "the host has too many reasons to report them all; remove the others to see this one"
 
 
-class Scene(NamedTuple):
+class ClusterState(NamedTuple):
     """The facts that the checks need from the service. `me` is the id of this node."""
 
     me: int
@@ -71,7 +71,7 @@ class Lacks(NamedTuple):
 
 @final
 class Checker:
-    """Checks whether this host could start, receive and send each protected guest. `scene` returns None while this host
+    """Checks whether this host could start, receive and send each protected guest. `state` returns None while this host
     cannot read the records."""
 
     def __init__(
@@ -81,14 +81,14 @@ class Checker:
         local: LocalHost,
         recorder: Recorder,
         clock: Callable[[], float],
-        scene: Callable[[], Scene | None],
+        state: Callable[[], ClusterState | None],
     ) -> None:
         self._hypervisor: Final = hypervisor
         self._store: Final = store
         self._local: Final = local
         self._recorder: Final = recorder
         self._clock: Final = clock
-        self._scene: Final = scene
+        self._cluster_state: Final = state
         self._guests: dict[str, Judgement] = {}
         self._trials: Final = Trials(hypervisor.command_error, clock)
         self._shown_changes = 0
@@ -105,32 +105,32 @@ class Checker:
         """Checks the guests until it is cancelled."""
         while True:
             try:
-                if scene := self._scene():
+                if state := self._cluster_state():
                     async with asyncio.timeout(LIMIT_S):
-                        await self._check_guests(scene)
-                        await self._try_guests(scene)
+                        await self._check_guests(state)
+                        await self._try_guests(state)
                 self._failure = ()
             except (ClusterError, OSError) as error:
                 self._failure = (Finding(UNCHECKED, str(error)[:TEXT_MAX] or "libvirt or a datastore does not answer"),)
             await asyncio.sleep(LOOK_S)
 
-    async def _check_guests(self, scene: Scene) -> None:
-        now, guests = self._clock(), scene.records.guests
+    async def _check_guests(self, state: ClusterState) -> None:
+        now, guests = self._clock(), state.records.guests
         keys = {
             uuid: (guest.version, self._local.usable_datastores)
             for uuid, guest in guests.items()
-            if guest.may_use(scene.me) or guest.home == scene.me
+            if guest.may_use(state.me) or guest.home == state.me
         }
         known = {uuid: each for uuid, each in self._guests.items() if each.key == keys.get(uuid) and now < each.until}
         if due := [guests[uuid] for uuid in keys if uuid not in known]:
-            for uuid, reasons in (await self._judge(scene, due)).items():
+            for uuid, reasons in (await self._judge(state, due)).items():
                 known[uuid] = Judgement(keys[uuid], now + (FAILED_S if reasons else CHECK_S), reasons)
         if due or len(known) != len(self._guests):
             self._guests = known
             self._collect_findings(guests)
 
-    async def _try_guests(self, scene: Scene) -> None:
-        guests = scene.records.guests
+    async def _try_guests(self, state: ClusterState) -> None:
+        guests = state.records.guests
         try:
             await self._trials.refresh(guests[uuid].definition.xml for uuid in self._guests)
         finally:
@@ -146,22 +146,22 @@ class Checker:
                 names[kind, text if has_room else MORE].append(guests[uuid].name)
         self._of_guests = tuple(Finding(kind, text, tuple(each)) for (kind, text), each in names.items())
 
-    async def _judge(self, scene: Scene, guests: Sequence[Guest]) -> dict[str, dict[str, str]]:
+    async def _judge(self, state: ClusterState, guests: Sequence[Guest]) -> dict[str, dict[str, str]]:
         found: dict[str, dict[str, str]] = {guest.uuid: {} for guest in guests}
         for uuid, lacks in (await self.lacks([each.definition for each in guests])).items():
             found[uuid] |= {CANNOT_START: "; ".join(lacks.certain + lacks.likely), CANNOT_RECEIVE: lacks.to_receive}
         own = [
             each
             for each in guests
-            if each.home == scene.me and self._local.mounts.keys() >= {*each.definition.datastores}
+            if each.home == state.me and self._local.mounts.keys() >= {*each.definition.datastores}
         ]
         if own:
-            in_use = scene.records.disks_beside("")
+            in_use = state.records.disks_beside("")
             self._recorder.suspicious.update(await self._store.look_suspicious([g.definition for g in own], in_use))
             self._recorder.suspicious.update(each.uuid for each in own if each.definition.obstacle != each.obstacle)
             copies = await self._hypervisor.copies({each.uuid: each.name for each in own})
             for uuid in (uuid for uuid, copy in copies.items() if copy.live and self._local.misses_qemu(uuid)):
-                found[uuid][UNCHECKED] = NO_QEMU.format(scene.records.guests[uuid].name)
+                found[uuid][UNCHECKED] = NO_QEMU.format(state.records.guests[uuid].name)
             for uuid, reason in (await self.reasons_to_stay(list(copies.values()))).items():
                 found[uuid][CANNOT_SEND] = reason
         return {uuid: {kind: text[:TEXT_MAX] for kind, text in each.items() if text} for uuid, each in found.items()}
@@ -201,10 +201,10 @@ class Checker:
         """Tests regularly whether this host can connect to the libvirt of each other host, because migrations need
         that. It does so only while the cluster has a protected guest, and runs until it is cancelled."""
         while True:
-            scene = self._scene()
+            state = self._cluster_state()
             others = (
-                {node: each for node, each in scene.others.items() if each.takes_guests}
-                if scene and scene.records.guests
+                {node: each for node, each in state.others.items() if each.takes_guests}
+                if state and state.records.guests
                 else {}
             )
             self._ways = {node: each for node, each in self._ways.items() if node in others}

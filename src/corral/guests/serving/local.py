@@ -20,10 +20,10 @@ from corral.guests.pure.records import (
     Domain,
     End,
     Finding,
+    GuestReport,
+    LocationHistory,
     Records,
     Runner,
-    Testimony,
-    Trail,
     needs_watchdog,
 )
 from corral.snapshots.definition import Copy, image_digests
@@ -65,7 +65,7 @@ class Machine(NamedTuple):
 class Observation(NamedTuple):
     """The guests in the libvirt of this host by UUID, and the report about them for the other hosts."""
 
-    testimony: Testimony | None  # This is None if libvirt has not answered.
+    guest_report: GuestReport | None  # This is None if libvirt has not answered.
     domains: dict[str, Domain]
 
 
@@ -79,7 +79,7 @@ class _Disk(msgspec.Struct, frozen=True):
 @final
 class LocalHost:
     """Tracks the guests, the mounts and the cluster state of this host. `entries` has the guests that may run here.
-    `promise` is the last known state of the keeper process, and `trail` ends with the datastore of the records.
+    `promise` is the last known state of the keeper process, and `locations` ends with the datastore of the records.
     `hanging` has the datastores whose disks do not answer. libvirt has last answered at the time of day
     `answered_at`."""
 
@@ -92,7 +92,7 @@ class LocalHost:
         self.state = corral.HostState(has_lease=False, isolated=0, proofs=(), standby=False)
         self.promise = ledger.promise()
         self.protected = ledger.protected()
-        self.trail = ledger.trail(machine.datastore)
+        self.locations = ledger.locations(machine.datastore)
         self.mounts: dict[str, corral.Mount] = {}  # This has the mounts that have not failed, by their datastores.
         self._datastores: dict[str, str] = {}  # This has the same ones by their device numbers.
         self.usable_datastores: tuple[str, ...] = ()  # These have the mount options that protected guests need.
@@ -128,15 +128,15 @@ class LocalHost:
     async def unless_hanging[T](self, datastores: Iterable[str], work: Callable[[], Awaitable[T]]) -> T:
         """Returns the result of `work`, which needs the records and these datastores. Raises OSError with the cause if
         the records are not mounted, and as soon as one of these LUNs hangs."""
-        needed, task = {self.trail[-1], *datastores}, None
+        needed, task = {self.locations[-1], *datastores}, None
         try:
-            while not (hanging := needed & await self._find_hanging()) and self.trail[-1] in self.mounts:
+            while not (hanging := needed & await self._find_hanging()) and self.locations[-1] in self.mounts:
                 task = task or asyncio.ensure_future(work())
                 if (await asyncio.wait([task], timeout=ASK_S))[0]:
                     break
             if task is not None and task.done():
                 return task.result()
-            cause = HANGS.format(min(hanging)) if hanging else self.lack_of(self.trail[-1])
+            cause = HANGS.format(min(hanging)) if hanging else self.lack_of(self.locations[-1])
             raise OSError(f"{cause}; see `corral health`")
         finally:
             if task is not None:
@@ -235,9 +235,9 @@ class LocalHost:
 
     def problems(self) -> Iterator[str]:
         """Yields the reasons why this host cannot run protected guests."""
-        yield from filter(None, (self.lack_of(self.trail[-1]), self._libvirt_problem))
-        if self.trail[-1] in self.hanging:
-            yield HANGS.format(self.trail[-1])
+        yield from filter(None, (self.lack_of(self.locations[-1]), self._libvirt_problem))
+        if self.locations[-1] in self.hanging:
+            yield HANGS.format(self.locations[-1])
         if needs_watchdog(self.state.proofs) and not (self.promise.ends_after or self.promise.can_arm):
             yield f"not all of its fence methods switch it off, and {self.promise.problem or 'it has no watchdog'}"
 
@@ -263,19 +263,19 @@ class LocalHost:
                 self.promise = self._ledger.promise()
                 for uuid in self.promise.halted.keys() & domains.keys():  # GUEST-1
                     domains[uuid] = domains[uuid]._replace(is_up=False)
-                testimony, self.answered_at = self._testimony(began, domains, entries), self._machine.time_of_day()
-                seen = Observation(replace(testimony, causes=await self._find_causes()), domains)
+                report, self.answered_at = self._guest_report(began, domains, entries), self._machine.time_of_day()
+                seen = Observation(replace(report, causes=await self._find_causes()), domains)
                 await self._hypervisor.check_hook()
         except (corral.ClusterError, TimeoutError) as error:
             problem = str(error) or f"its libvirt has not answered in {LIBVIRT_S} s"
         self.seen, self._libvirt_problem = seen, problem
         return seen
 
-    async def testify(self) -> Testimony | None:
+    async def report_guests(self) -> GuestReport | None:
         """Returns the report about the local guests that this host sends while it cannot write the records, or None if
         libvirt does not answer. The report identifies the images of each guest, so that no host restarts it from a
         former image (GUEST-4). After a reboot, the images come from libvirt's persistent definition."""
-        testimony, domains = await self.observe()
+        guest_report, domains = await self.observe()
         entries, copies, images = dict(self.entries), dict[str, Copy](), {}
         if names := {uuid: domains[uuid].name for uuid in entries if uuid in domains}:
             with suppress(corral.ClusterError, TimeoutError):
@@ -285,9 +285,9 @@ class LocalHost:
             live, stored, *_ = copies.get(uuid, Copy(None, None))
             if used := live or (self._hypervisor.last_run(entry.name) if entry.boot == self._machine.boot else stored):
                 images[uuid] = image_digests(used)
-        return testimony and replace(testimony, images=images)
+        return guest_report and replace(guest_report, images=images)
 
-    def _testimony(self, began: float, domains: dict[str, Domain], earlier: dict[str, Entry]) -> Testimony:
+    def _guest_report(self, began: float, domains: dict[str, Domain], earlier: dict[str, Entry]) -> GuestReport:
         active = frozenset(uuid for uuid, domain in domains.items() if not domain.end)
         ends = {uuid: domain.end for uuid, domain in domains.items() if domain.end}
         for uuid, entry in earlier.items():  # This makes up for the events that were missed.
@@ -299,7 +299,7 @@ class LocalHost:
                 self.note_end(uuid, ends.get(uuid, End.UNKNOWN))
         ends |= {uuid: End.EVACUATED for uuid, entry in self.entries.items() if entry.is_evacuated and uuid in ends}
         ends |= {uuid: entry.end for uuid, entry in self.entries.items() if entry.end}
-        return Testimony(began, active, ends)
+        return GuestReport(began, active, ends)
 
     async def retry_io(self) -> None:
         """Regularly resumes the guests that are paused for an I/O error. QEMU pauses a guest again if the cause is
@@ -372,12 +372,12 @@ class LocalHost:
         self._ledger.set_confirmations(self.confirmations)
         self._ledger.wake_keeper()
 
-    def note_trail(self, trail: Trail) -> None:
+    def note_locations(self, locations: LocationHistory) -> None:
         """Notes that the records have moved. Without the file, the next service learns that from the other hosts."""
-        self.trail = trail
-        log.info("the records are on the datastore %s", trail[-1])
+        self.locations = locations
+        log.info("the records are on the datastore %s", locations[-1])
         with suppress(OSError):
-            self._ledger.set_trail(self._machine.datastore, trail)
+            self._ledger.set_locations(self._machine.datastore, locations)
 
     def note_incarnation(self, incarnation: int) -> None:
         """Stores the present incarnation of corrald in `unhalted_in`, unless a guest is halted. A higher incarnation

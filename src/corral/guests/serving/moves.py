@@ -264,7 +264,7 @@ class Move:
         service, moving = self._service, guest.moving
         if moving is None:
             return []
-        await service.store.write_mark()  # A service may have died before it has synced that record (MOVE-2).
+        await service.store.probe_write()  # A service may have died before it has synced that record (MOVE-2).
         lines = await self._for_files(self._files.clean)(moving, await self._definitions())
         for line in lines:
             log.warning("the guest %r: %r", guest.name, line)
@@ -287,7 +287,7 @@ class Move:
             service.wake()
             await asyncio.sleep(PAUSED_POLL_S)
         if guest.moving and guest.moving.resumes:
-            await service.store.write_mark()
+            await service.store.probe_write()
             await self._for_mirrors(self._mirrors.resume)()
         return guest
 

@@ -16,7 +16,7 @@ REQUESTS_MAX: Final = 64
 
 
 def _timeless(host: Host | None) -> Host | None:
-    return replace(host, testimony=replace(host.testimony, at=0)) if host and host.testimony else host
+    return replace(host, guest_report=replace(host.guest_report, at=0)) if host and host.guest_report else host
 
 
 @final
@@ -39,9 +39,9 @@ class Peers:
         return {host.node: host for host in self._hosts.values() if host.records == self.datastore}
 
     @property
-    def trail(self) -> tuple[str, ...]:
-        """Returns the longest trail of another host that leads through the datastore of this one, or ()."""
-        return max((it.trail for it in self._hosts.values() if self.datastore in it.trail), key=len, default=())
+    def locations(self) -> tuple[str, ...]:
+        """Returns the longest location history of another host that leads through the datastore of this one, or ()."""
+        return max((it.locations for it in self._hosts.values() if self.datastore in it.locations), key=len, default=())
 
     @property
     def pid(self) -> int:

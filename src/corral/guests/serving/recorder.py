@@ -31,8 +31,8 @@ from corral.guests.pure.records import (
     End,
     Finding,
     Guest,
+    ImageList,
     Records,
-    Sighting,
     Wanted,
 )
 from corral.guests.serving.local import LocalHost, Observation
@@ -51,7 +51,7 @@ class Recorder:
     """Reads the definitions of this host's guests from libvirt, and removes those of other hosts' guests.
 
     It examines the files of the guests in `suspicious` once more. `findings` has its errors, and the edits that it has
-    kept. `sighting` has the images that it has last seen in use."""
+    kept. `image_list` has the images that it has last seen in use."""
 
     def __init__(
         self, hypervisor: Hypervisor, store: Store, local: LocalHost, ledger: Ledger, activities: Activities
@@ -66,12 +66,12 @@ class Recorder:
         self._examinations: Final[dict[str, tuple[Definition, asyncio.Future[Definition | None]]]] = {}
         self._errors: dict[str, Finding] = {}
         self.findings: tuple[Finding, ...] = ()
-        self.sighting = Sighting()
+        self.image_list = ImageList()
 
     async def definitions(self, me: int, records: Records, seen: Observation, at: float) -> dict[str, Definition]:
         """Returns the definitions that this host should record. New disks are returned even if there is no time to
         examine them, so that no guest restarts from its former disks (GUEST-4). `at` is the present time of day."""
-        guests = (guest for guest in records.guests.values() if seen.testimony and _is_own(guest, me, seen))
+        guests = (guest for guest in records.guests.values() if seen.guest_report and _is_own(guest, me, seen))
         own = {guest.uuid: guest for guest in guests if not self._conflict(guest.uuid, Activity.RECORDING)}
         self.suspicious.intersection_update(own)
         for uuid in self._examinations.keys() - own.keys():
@@ -122,7 +122,7 @@ class Recorder:
         copies |= {uuid: without_jobs(it, own[uuid]) for uuid, it in copies.items() if own[uuid].moving}
         running = (each.live for each in copies.values() if each.live)
         if in_use := frozenset(path for each in running for path in each.disks.values()):
-            self.sighting = Sighting(at, in_use)
+            self.image_list = ImageList(at, in_use)
         coming = {uuid: new for uuid, it in copies.items() if (new := _coming(own[uuid], me, it))}
         found |= {uuid: new for uuid, it in coming.items() if (new := _unexamined(own[uuid], me, it))}
         unchanged = []
@@ -176,7 +176,7 @@ class Recorder:
         if not guest.recorded_at:
             return ""
         places = {each.path: datastore for datastore, each in self._local.mounts.items()}
-        return await self._store.late_overlay(guest, await self._store.sighting(guest.home), places, in_use)
+        return await self._store.late_overlay(guest, await self._store.image_list(guest.home), places, in_use)
 
     def _has_datastores(self, guest: Guest) -> bool:
         return self._local.mounts.keys() >= {*guest.definition.datastores}
@@ -366,7 +366,7 @@ class Recorder:
 def _with_stop(guest: Guest, me: int, seen: Observation) -> Guest:
     """Returns the record with `rules.after_stop` applied, if libvirt reports a deliberate stop of the guest that is not
     recorded yet."""
-    is_stopped = guest.runner_on(me) and seen.testimony and seen.testimony.ends.get(guest.uuid) is End.STOPPED
+    is_stopped = guest.runner_on(me) and seen.guest_report and seen.guest_report.ends.get(guest.uuid) is End.STOPPED
     return replace(guest, definition=rules.after_stop(guest.definition)) if is_stopped else guest
 
 

@@ -134,8 +134,9 @@ class GuestRestores:
             present += {*await in_thread(work.files.tpm_sources)(manifest.definition)} - {*present}
         others = [each for each in records.guests.values() if each.uuid != uuid]
         plan = await in_thread(placing.plan)(
-            manifest, known, present=present, others=[it.definition for it in others], mark=order.id, asked=order.disks
-        )
+            manifest, known, present=present, others=[it.definition for it in others], restore_id=order.id,
+            asked=order.disks,
+        )  # fmt: skip
         # Only with --disk can a restore replace a shared disk.
         sharers = await in_thread(_users_of)(work, plan.replaced, others) if order.disks else ()
         for each in sharers:

@@ -1,7 +1,7 @@
 """The service of one host. It passes the state of the guests and hosts to the engine, and carries out its decisions.
 
-Only `_restart` and the starts use the records. If their datastore hangs, the other loops go on, and send the testimony
-of this host to the other hosts, which then write the records for it.
+Only `_restart` and the starts use the records. If their datastore hangs, the other loops go on, and send the guest
+report of this host to the other hosts, which then write the records for it.
 """
 
 import asyncio
@@ -27,18 +27,18 @@ from corral.guests.pure.records import (
     Finding,
     Guest,
     Host,
+    LocationHistory,
     Records,
     Runner,
-    Trail,
     Wanted,
     floor_refusal,
 )
-from corral.guests.serving.census import CensusTaker
-from corral.guests.serving.checks import Checker, Scene
+from corral.guests.serving.checks import Checker, ClusterState
 from corral.guests.serving.local import LocalHost, Machine, Observation
+from corral.guests.serving.locations import keep_locations, kept_locations
 from corral.guests.serving.peers import Peers
 from corral.guests.serving.recorder import Recorder
-from corral.guests.serving.trail import keep_trail, kept_trail
+from corral.guests.serving.summary import SummaryWriter
 from corral.guests.serving.unprotected import UnprotectedGuests
 from corral.snapshots.replicas.results import TEXT_MAX
 
@@ -51,7 +51,7 @@ SETTLE_S: Final = 30
 CONFIRMED_S: Final = 5  # The keeper acts on a confirmation within this time.
 STUCK_S: Final = 10  # The datastore counts as hanging after this time.
 VALID_S: Final = 60
-SIGHTING_S: Final = 60
+IMAGE_LIST_S: Final = 60
 TRIES: Final = 20  # A change of a record is repeated so often if other hosts change it too.
 REPORTERS: Final = 2
 NOT_READ: Final = "it has not read the records yet"
@@ -81,11 +81,11 @@ class Service:
         self.local: Final = LocalHost(cluster, hypervisor, ledger, machine)
         self.activities: Final = Activities()
         self.recorder: Final = Recorder(hypervisor, store, self.local, ledger, self.activities)
-        self.checker: Final = Checker(hypervisor, store, self.local, self.recorder, machine.clock, self._scene)
+        self.checker: Final = Checker(hypervisor, store, self.local, self.recorder, machine.clock, self._cluster_state)
         self._unprotected: Final = UnprotectedGuests(cluster, hypervisor, self.local)
         self._due: Final = asyncio.Event()
         self.wake: Final = self._due.set
-        self._census: Final = CensusTaker(cluster, self.local, machine.clock, self._scene, self.wake)
+        self._summary: Final = SummaryWriter(cluster, self.local, machine.clock, self._cluster_state, self.wake)
         self._stepped: Final = asyncio.Event()
         self.joined: Final = asyncio.Event()
         self.peers: Final = Peers(cluster, self.datastore, self._due.set)
@@ -119,8 +119,8 @@ class Service:
             self._publishing = tasks.create_task(self._publish())
             loops = self._restart(), self._watch_libvirt(), self._watch_mounts(), self._watch_mount_table()
             checks = self.local.retry_io(), self.checker.watch_guests(), self.checker.watch_hosts()
-            counts = self._census.run(), self._unprotected.run(), self._unprotected.keep_status(self._members.me)
-            for loop in (*loops, *checks, *counts, self._store_sightings(), self.peers.run(answer)):
+            counts = self._summary.run(), self._unprotected.run(), self._unprotected.keep_status(self._members.me)
+            for loop in (*loops, *checks, *counts, self._store_image_lists(), self.peers.run(answer)):
                 tasks.create_task(loop)
             async for members in changes:
                 self._saw(members)
@@ -164,7 +164,7 @@ class Service:
     @property
     def datastore(self) -> str:
         """Returns the name of the datastore with the records."""
-        return self.local.trail[-1]
+        return self.local.locations[-1]
 
     @property
     def me(self) -> Host:
@@ -189,12 +189,13 @@ class Service:
             node, self.machine.boot, self._incarnation, self.machine.memory - others, local.usable_datastores,
             self.machine.uri or f"qemu+ssh://{address}/system", address, next(local.problems(), error),
             is_away=local.state.standby or self.is_leaving or now < self.drains_until,
-            records=self.datastore, has_records=not error and self.store.mountpoint is not None, trail=local.trail,
-            findings=(*local.findings(), *self.recorder.findings, *self.checker.findings, *chores), plans_restores=True,
+            records=self.datastore, has_records=not error and self.store.mountpoint is not None,
+            locations=local.locations, plans_restores=True,
+            findings=(*local.findings(), *self.recorder.findings, *self.checker.findings, *chores),
         )  # fmt: skip
 
-    def _scene(self) -> Scene | None:
-        return Scene(self._members.me, self.records, self.peers.hosts) if self._has_records else None
+    def _cluster_state(self) -> ClusterState | None:
+        return ClusterState(self._members.me, self.records, self.peers.hosts) if self._has_records else None
 
     def runner(self, since: float) -> Runner:
         ends_after = self.local.promise.ends_after * self._is_watching
@@ -223,11 +224,11 @@ class Service:
                 if now >= looked_at + STATE_S or (now >= looked_at + BUSY_S and not self.me.takes_guests):
                     looked_at = now
                     await self._look(self.local.read_state)
-                testimony = None if self._has_records else await self.local.testify()
-                await self.peers.announce(replace(me := self.me, testimony=testimony))
+                guest_report = None if self._has_records else await self.local.report_guests()
+                await self.peers.announce(replace(me := self.me, guest_report=guest_report))
                 shown = status.HostStatus(
                     me, self.peers.pid, self._guests if me.has_records else (), self._unprotected.guests,
-                    libvirt_at=None if self.local.seen.testimony else self.local.answered_at,
+                    libvirt_at=None if self.local.seen.guest_report else self.local.answered_at,
                     last_known=None if me.has_records else self._last_known(),
                     uuid_digests=self._uuid_digests() if me.has_records and self._guests else (),
                 )  # fmt: skip
@@ -269,21 +270,21 @@ class Service:
                 with suppress(corral.ClusterError):
                     await self._look(self.local.find_mounts)
 
-    async def _store_sightings(self) -> None:
+    async def _store_image_lists(self) -> None:
         """Stores which images are in use here, regularly and after a change, so that an unused overlay or the image of
-        another guest blocks no restart. A failed write is harmless, because the earlier sighting stays true. None is
+        another guest blocks no restart. A failed write is harmless, because the earlier image list stays true. None is
         written before the unprotected guests are known, because it would turn the search for copies off (GUEST-4)."""
         last, due = None, 0.0
         while True:
             await asyncio.sleep(STATE_S)
-            sighting = replace(self.recorder.sighting, unprotected=self._unprotected.images)
-            content = sighting.images, sighting.unprotected, self.datastore
-            is_due = (sighting.images or sighting.unprotected) and (content != last or self.machine.clock() >= due)
-            is_complete = sighting.unprotected is not None
+            image_list = replace(self.recorder.image_list, unprotected=self._unprotected.images)
+            content = image_list.images, image_list.unprotected, self.datastore
+            is_due = (image_list.images or image_list.unprotected) and (content != last or self.machine.clock() >= due)
+            is_complete = image_list.unprotected is not None
             if is_due and is_complete and self._has_records and self.datastore not in self.local.hanging:
-                last, due = content, self.machine.clock() + SIGHTING_S
+                last, due = content, self.machine.clock() + IMAGE_LIST_S
                 with suppress(OSError):
-                    await self.store.write_sighting(self._members.me, sighting)
+                    await self.store.write_image_list(self._members.me, image_list)
 
     async def _look(self, observe: Callable[[], Awaitable[None]]) -> None:
         """Calls `observe`, and requests a step of the engine if the state of this host has changed."""
@@ -292,29 +293,29 @@ class Service:
         if self.local.state.standby:
             self.drains_until = 0  # The host takes guests again as soon as it is resumed.
         if self.store.mountpoint is None and self.datastore in self.local.mounts:
-            self.find_records(await kept_trail(self._cluster, self.datastore))
-        self.find_records(self.peers.trail)
+            self.find_records(await kept_locations(self._cluster, self.datastore))
+        self.find_records(self.peers.locations)
         if before != (self.me, self.local.promise.ends_after, self.store.mountpoint) or self.recorder.suspicious:
             self._due.set()
 
-    def find_records(self, trail: Trail) -> None:
-        """Points the store at the records. If `trail` is newer than the known one, they have moved (MOVE-4)."""
-        if len(trail) > len(self.local.trail):
-            self.local.note_trail(trail)
+    def find_records(self, locations: LocationHistory) -> None:
+        """Points the store at the records. If `locations` is newer than the known one, they have moved (MOVE-4)."""
+        if len(locations) > len(self.local.locations):
+            self.local.note_locations(locations)
             self.peers.datastore = self.datastore
         mount = self.local.mounts.get(self.datastore)
         is_used = mount is not None and (not self.local.state.standby or self.local.entries)
-        self.store.use(mount.path if mount and is_used else None, self.local.trail)
+        self.store.use(mount.path if mount and is_used else None, self.local.locations)
 
     async def abandon_records(self, lost: str, datastore: str, mountpoint: str) -> None:
         """Gives up the records of the guests on the datastore `lost`, and starts with no records on `datastore`. If
         another host has done that already, this service only follows it. Raises ClusterError and OSError."""
-        self.find_records(await kept_trail(self._cluster, self.datastore))
+        self.find_records(await kept_locations(self._cluster, self.datastore))
         if self.datastore == lost:
-            trail = await self.store.begin_on(datastore, mountpoint, self.local.trail)
-            with suppress(corral.ClusterError):  # The census repeats this, and logs the error.
-                await keep_trail(self._cluster, trail)
-            self.find_records(trail)
+            locations = await self.store.begin_on(datastore, mountpoint, self.local.locations)
+            with suppress(corral.ClusterError):  # The SummaryWriter repeats this, and logs the error.
+                await keep_locations(self._cluster, locations)
+            self.find_records(locations)
         self._due.set()
 
     # -- the steps of the engine
@@ -328,14 +329,14 @@ class Service:
                 else:
                     is_busy = await self._step()
             except Moved as moved:
-                self.find_records(moved.trail)
+                self.find_records(moved.locations)
                 self._due.set()
             except (OSError, corral.ClusterError) as error:
                 self._error = f"it cannot use the records on {self.datastore}: {error}"
                 is_busy = True
             self._store_since = None
             self._stepped.set()
-            self._census.stepped.set()
+            self._summary.stepped.set()
             await _wait(self._due, BUSY_S if is_busy else IDLE_S)
 
     async def _step(self) -> bool:
@@ -347,7 +348,7 @@ class Service:
         self._read_at = self.machine.time_of_day()
         self._settle_hook(records)
         if self._members.active and self._engine.needs_write(records.guests.values()):
-            await self.store.write_mark()
+            await self.store.probe_write()
             self._engine.wrote(self.machine.clock())
         self._store_since = None
         seen = await self.local.observe()
@@ -361,7 +362,7 @@ class Service:
         is_current = host.has_lease and members.active and self._members.active and members.epoch == self._members.epoch
         if await self._judge_halted(records, read_at, fences, is_current=is_current):
             return True
-        me = replace(self._host(error=""), testimony=seen.testimony)
+        me = replace(self._host(error=""), guest_report=seen.guest_report)
         facts = Facts(
             now, time_of_day, is_current, me, self.runner(now), self.peers.hosts, records.guests,
             seen.domains, found, self._off, starting, self.activities.guests(Activity.MIGRATION), self.label,
@@ -369,8 +370,8 @@ class Service:
         plan = self._engine.step(facts)
         await self._carry_out(plan, facts)
         self._error = ""
-        if seen.testimony is not None:
-            self.local.follow(records, read_at, me.node, seen.testimony.active)
+        if seen.guest_report is not None:
+            self.local.follow(records, read_at, me.node, seen.guest_report.active)
         self._is_settled = had_left and not plan.changes
         if not plan.changes or not self._guests:
             self._guests = self._statuses(records, plan)
@@ -382,7 +383,7 @@ class Service:
 
     def _settle_hook(self, records: Records) -> None:
         """Lets a hook that libvirt cannot run stay away only while no guest is protected, as far as this host knows."""
-        if (is_needed := bool(records.guests or records.damaged) or self._census.is_foreign) is not None:
+        if (is_needed := bool(records.guests or records.damaged) or self._summary.is_foreign) is not None:
             self.hypervisor.hook.settle(is_needed=is_needed)
 
     async def _note_running(self, records: Records, seen: Observation) -> None:

@@ -10,9 +10,9 @@ from typing import Final, final
 from corral import Cluster, ClusterError
 from corral.guests.adapters import pools
 from corral.guests.adapters.hypervisor import Hypervisor
-from corral.guests.pure.census import UNPROTECTED, pack_unprotected
 from corral.guests.pure.records import Domain
 from corral.guests.pure.status import Unprotected, unprotected
+from corral.guests.pure.summary import UNPROTECTED, pack_unprotected
 from corral.guests.serving.local import LocalHost
 
 LOOK_S: Final = 5
@@ -36,7 +36,7 @@ class UnprotectedGuests:
     def _others(self) -> dict[str, Domain] | None:
         """Returns the guests without a record by UUID, or None if libvirt or the records have not shown them."""
         seen, protected = self._local.seen, self._local.protected
-        if seen.testimony is None or protected is None:
+        if seen.guest_report is None or protected is None:
             return None
         return {uuid: domain for uuid, domain in seen.domains.items() if uuid not in protected}
 

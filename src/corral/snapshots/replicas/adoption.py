@@ -48,12 +48,12 @@ INVALID: Final = "the definition in this point is not as libvirt writes it; take
 
 @final
 class _Items:
-    """Collects the items of the new snapshot. `mark` is the id of the restore."""
+    """Collects the items of the new snapshot."""
 
-    def __init__(self, subject: Subject, point: Manifest, mark: str) -> None:
+    def __init__(self, subject: Subject, point: Manifest, restore_id: str) -> None:
         self._subject: Final = subject
         self._point: Final = point
-        self.mark: Final = mark
+        self.restore_id: Final = restore_id
         self.found: Final[dict[str, Item]] = {}
         self.origins: Final[dict[str, str]] = {}
         self.warnings: Final[list[str]] = []
@@ -105,7 +105,7 @@ class _Items:
         missing = Owner(os.geteuid(), os.getegid(), 0o711)  # A file in it is private, unless a snapshot knows both.
         former = {path: it for each in self._snapshots for path, it in each.directories.items()}
         manifest = Manifest(
-            id=snapshot, uuid=uuid, name=FROM_POINT + self.mark, subject=title, datastore=items[0].datastore,
+            id=snapshot, uuid=uuid, name=FROM_POINT + self.restore_id, subject=title, datastore=items[0].datastore,
             time=time.time(), consistency=self._point.consistency, is_automatic=False, items=items,
             directories=owners_above(self._subject, items + bases, lambda path: former.get(path, missing)),
             definition=definition, order=0,  # With this order, it never counts as the newest snapshot.
@@ -113,11 +113,11 @@ class _Items:
         return Adoption(manifest, self.origins, tuple(self.warnings), bases)
 
 
-def of_directory(subject: Subject, point: Manifest, mark: str) -> Adoption:
+def of_directory(subject: Subject, point: Manifest, restore_id: str) -> Adoption:
     """A file keeps its name only if the directory has a file of that name, or had it in a snapshot."""
     if point.definition is not None:
         raise ClusterError("this point has a guest, and no directory; name that guest")
-    items, ((datastore, mountpoint),) = _Items(subject, point, mark), subject.mounts.items()
+    items, ((datastore, mountpoint),) = _Items(subject, point, restore_id), subject.mounts.items()
     own = [each.path for each in point.items if each.path.isprintable() and items.owner(each.path)]
     if not own:
         raise ClusterError(
@@ -127,7 +127,7 @@ def of_directory(subject: Subject, point: Manifest, mark: str) -> Adoption:
         if offered.path in own:
             items.add(offered, Source(offered.path, datastore), offered.path)
             continue
-        items.add(offered, Source(name := f"{FROM_POINT}{mark}-{index}", datastore), own[0])
+        items.add(offered, Source(name := f"{FROM_POINT}{restore_id}-{index}", datastore), own[0])
         items.warnings.append(
             f"the directory has no file {offered.path!a}, so that file of the point gets the name {name}; to give it "
             "its own name, first make an empty file of that name"
@@ -142,7 +142,7 @@ class GuestAdoption:
     datastores. `beside` returns a new path near another one, and gets a number that is new in this restore."""
 
     def __init__(
-        self, subject: Subject, point: Manifest, known: Definition, mark: str,
+        self, subject: Subject, point: Manifest, known: Definition, restore_id: str,
         source_at: Callable[[str], Source | None], beside: Callable[[str, int], str],
     ) -> None:  # fmt: skip
         if point.definition is None:
@@ -155,7 +155,7 @@ class GuestAdoption:
         self._files: Final = inventory.files(known.xml)
         self._source_at: Final = source_at
         self._beside: Final = beside
-        self._items: Final = _Items(subject, point, mark)
+        self._items: Final = _Items(subject, point, restore_id)
         self._by_path: Final = {each.path: each for each in point.items}
         self._by_name: Final = {name: each for each in point.items for name in (each.named, each.link) if name}
         self._allowed: Final[set[str]] = set()  # The new XML may name these paths.

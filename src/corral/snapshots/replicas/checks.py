@@ -69,16 +69,16 @@ def summary(subject: Path) -> tuple[int, str]:
     """Returns `read_at` and `doubt` for a `Replica`."""
     now, checked = time.time(), _load(subject)
     read_at = int(checked.read_at) if checked else 0
-    unhealed = [each.mark for each in points.points_in(subject)[-1:]]
-    for mark in points.marks_in(subject):
+    unhealed = [each.marker for each in points.points_in(subject)[-1:]]
+    for marker in points.markers_in(subject):
         with suppress(FileNotFoundError):
-            if mark in unhealed or abs(now - mark.lstat().st_mtime) < DAMAGE_S:
+            if marker in unhealed or abs(now - marker.lstat().st_mtime) < DAMAGE_S:
                 return read_at, DAMAGED
     return read_at, UNREAD * bool(checked and abs(now - (read_at or checked.since)) > UNREAD_S)
 
 
 def is_doubted(last: Point) -> bool:
-    """Returns whether the last point of a subject is in doubt for another reason than its mark. A complete read ends
+    """Returns whether the last point of a subject is in doubt for another reason than its marker. A complete read ends
     that, unless the point has differed from its snapshot."""
     subject = last.path.parent
     read_at = checked.read_at if (checked := _load(subject)) else 0
@@ -152,8 +152,8 @@ class Slice:
 
 
 def verify(point: Point, tell: content.Tell, wanted: list[bytes] | None = None) -> None:
-    """Reads a whole point, which must also have the digests `wanted`. It then loses its mark, and for a last point this
-    counts as a pass. This needs no lock, because a session that overwrites the result only repeats the work."""
+    """Reads a whole point, which must also have the digests `wanted`. It then loses its marker, and for a last point
+    this counts as a pass. This needs no lock, because a session that overwrites the result only repeats the work."""
     looks = None
     with point.kept():
         with suppress(ClusterError, OSError):
@@ -161,7 +161,7 @@ def verify(point: Point, tell: content.Tell, wanted: list[bytes] | None = None) 
         point.verify(tell, wanted)
     with suppress(OSError):  # The points may be mounted read-only.
         if subject := point.subject:
-            point.mark.unlink(missing_ok=True)
+            point.marker.unlink(missing_ok=True)
             if looks and point.path in [each.path for each in points.points_in(subject)[-1:]]:
                 now = time.time()
                 _save(subject, Checked(now, now, now, point=point.path.name, looks=looks, is_cleared=True))

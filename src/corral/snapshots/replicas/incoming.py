@@ -194,26 +194,26 @@ class Incoming:
     def _begin(self, item: Item, offer: File) -> Progress:
         if (copy := self._note.copies.get(item.path)) is not None:
             is_sound = (self._is_intact or not copy.base) and Point(self._path).has_data(item.path, copy.done)
-            if copy.mark != offer.mark or not is_sound:
-                return Progress(offer.mark, "", "unknown")
+            if copy.version != offer.version or not is_sound:
+                return Progress(offer.version, "", "unknown")
             return copy if copy.base in ("", offer.base) else replace(copy, content="unknown")
         for path in self._pair(item.path):
             self._room.claim(BLOCK * len([*takewhile(lambda each: not exists(each), path.parents)]), is_whole=False)
             path.parent.mkdir(0o700, parents=True, exist_ok=True)
         old = self._last.note.copies if self._last else {}
-        same = [path for path, each in old.items() if each.mark == offer.base and self._is_intact]
+        same = [path for path, each in old.items() if each.version == offer.base and self._is_intact]
         similar = sorted((it for it in old if PurePath(it).name == PurePath(item.path).name), key=item.path.__ne__)
         with _IgnoringBadBlocks(), suppress(FileNotFoundError, ClusterError):
             if same:
                 self._clone(HASHES, same[0], item)
                 self._clone(FILES, same[0], item)
-                return Progress(offer.mark, offer.base, "base")
+                return Progress(offer.version, offer.base, "base")
             if similar:
                 self._clone(FILES, similar[0], item)
-                return Progress(offer.mark, "", "unknown")
+                return Progress(offer.version, "", "unknown")
         for path in self._pair(item.path):
             path.unlink(missing_ok=True)
-        return Progress(offer.mark, "", "zeros")
+        return Progress(offer.version, "", "zeros")
 
     def _clone(self, kind: str, path: str, item: Item) -> None:
         assert self._last is not None

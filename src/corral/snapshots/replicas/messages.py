@@ -22,7 +22,7 @@ DISPUTE: Final = (
 Offset = Annotated[int, msgspec.Meta(ge=0, le=SIZE_MAX)]
 Range = tuple[Offset, Offset]  # A range of a file has its first byte, and the byte behind its last one.
 Ranges = Annotated[list[Range], msgspec.Meta(max_length=RANGES_MAX)]
-Mark = Annotated[str, msgspec.Meta(max_length=200)]  # The sender identifies one version of a file by this text.
+Version = Annotated[str, msgspec.Meta(max_length=200)]  # The sender identifies one version of a file by this text.
 Content = Literal["base", "zeros", "unknown"]
 
 
@@ -68,10 +68,10 @@ class Begin(msgspec.Struct, frozen=True, tag=True):
 
 
 class File(msgspec.Struct, frozen=True, tag=True):
-    """The next file has this `mark`, and the sender knows its difference to the file `base`. It gets a `Start`."""
+    """The next file has this `version`, and the sender knows its difference to the file `base`. It gets a `Start`."""
 
-    mark: Mark
-    base: Mark
+    version: Version = msgspec.field(name="mark")
+    base: Version
 
 
 class Start(msgspec.Struct, frozen=True, tag=True):

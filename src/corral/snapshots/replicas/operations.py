@@ -56,7 +56,7 @@ def _described_points(shown: list[Point]) -> Iterator[dict[str, Any]]:
     known = (points.points_in(subject) if subject else []) or shown
     newest, (read_at, doubt) = points.newest(known), checks.summary(subject) if subject else (0, "")
     for point in shown:
-        is_doubted = subject and (exists(point.mark) or (point.path == known[-1].path and checks.is_doubted(point)))
+        is_doubted = subject and (exists(point.marker) or (point.path == known[-1].path and checks.is_doubted(point)))
         yield _described_point(point) | {
             "is_newest": bool(subject) and point.path == newest.path,
             "is_doubted": bool(is_doubted),

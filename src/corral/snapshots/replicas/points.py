@@ -39,7 +39,7 @@ HASHES: Final = "hashes"
 INCOMING: Final = "incoming"
 DOUBTED: Final = "doubted"  # While this file exists, the last point is not taken for the copy of its snapshot.
 DISPUTED: Final = "disputed"  # This file shows in addition that the snapshot may be the damaged one.
-MARK: Final = f".{DOUBTED}"  # An empty file has the name of a point and this, if that point may be damaged.
+MARKER: Final = f".{DOUBTED}"  # An empty file has the name of a point and this, if that point may be damaged.
 EXPIRED: Final = "expired"
 NAME: Final = re.compile(r"([0-9]{6,})-([0-9]{8}T[0-9]{6}Z)")
 TIME: Final = "%Y%m%dT%H%M%SZ"
@@ -48,11 +48,11 @@ PRUNED_MAX: Final = 4  # If the clock is wrong, one transfer deletes only so man
 
 
 class Progress(msgspec.Struct, frozen=True):
-    """One file of a point, which is complete up to `done`. `mark`, `base` and `content` are those of the messages
+    """One file of a point, which is complete up to `done`. `version`, `base` and `content` are those of the messages
     `File` and `Start`. A complete point has the result of `stamp_of` in `stamp`, and `data` bytes outside its
     holes. A repair of the filesystem leaves new holes, and changes no time."""
 
-    mark: str
+    version: str = msgspec.field(name="mark")
     base: str
     content: Content
     done: int = 0
@@ -139,8 +139,8 @@ class Point:
         return expiry.Dates(self.arrival)
 
     @property
-    def mark(self) -> Path:
-        return self.path.with_name(self.path.name + MARK)
+    def marker(self) -> Path:
+        return self.path.with_name(self.path.name + MARKER)
 
     def looks(self) -> dict[str, Look]:
         found = {}
@@ -188,17 +188,17 @@ class Point:
             raise Damaged(f"a part of the point is missing ({error})" if is_missing else str(error)) from None
 
     def _record_damage(self) -> None:
-        """The points of a subject share blocks. So all get a mark, and the next transfer compares all data.
+        """The points of a subject share blocks. So all get a marker, and the next transfer compares all data.
 
-        Damage in a point with a mark says nothing new about the later ones, which were made by such a comparison."""
+        Damage in a point with a marker says nothing new about the later ones, which were made by such a comparison."""
         if self.subject:
-            known, is_known = points_in(self.subject), os.path.lexists(self.mark)
+            known, is_known = points_in(self.subject), os.path.lexists(self.marker)
             if not is_known or self.path in [each.path for each in known[-1:]]:
                 doubt(self.subject)
             for point in [] if is_known else known:
-                point.mark.unlink(missing_ok=True)
-                point.mark.touch(exist_ok=False)
-                os.utime(point.mark, (time.time(),) * 2, follow_symlinks=False)
+                point.marker.unlink(missing_ok=True)
+                point.marker.touch(exist_ok=False)
+                os.utime(point.marker, (time.time(),) * 2, follow_symlinks=False)
 
     def compare(self, item: Item, file: int, tell: content.Tell, at: int = 0) -> Iterator[tuple[content.Piece, bytes]]:
         """Reads a file of this point, or its clone, from the offset `at` on. Yields each piece with its hashes, and
@@ -270,8 +270,8 @@ def newest(points: list[Point]) -> Point:
     return points[expiry.newest([each.dates for each in points])] if points[1:] else points[0]
 
 
-def marks_in(subject: Path) -> list[Path]:
-    return matching(subject, f"*{MARK}")
+def markers_in(subject: Path) -> list[Path]:
+    return matching(subject, f"*{MARKER}")
 
 
 def next_name(points: list[Point]) -> str:
@@ -328,6 +328,6 @@ def prune(subject: Path, points: list[Point], now: float, *, is_intact: bool) ->
             points[index].path.rename(trash)
             sync_directory(subject)  # No crash may leave a point without some of its files (REPL-1).
             shutil.rmtree(trash)
-    for mark in marks_in(subject):
-        if not exists(mark.with_suffix("")):
-            mark.unlink(missing_ok=True)
+    for marker in markers_in(subject):
+        if not exists(marker.with_suffix("")):
+            marker.unlink(missing_ok=True)

@@ -166,7 +166,7 @@ class Sender:
 
     @contextmanager
     def _opened(self, manifest: Manifest, item: Item) -> Iterator[tuple[content.Image, str]]:
-        """Yields a file as its point has it, and its mark. A repair of the file changes that mark."""
+        """Yields a file as its point has it, and its version. A repair of the file changes that version."""
         with closing(content.Image(path := self._subject.path_of(manifest, item))) as image:
             if image.size != item.size:
                 raise ClusterError(f"{path} has {image.size} bytes, but had {item.size}; make a new snapshot")
@@ -250,11 +250,11 @@ class Sender:
 
     def _send_file(self, link: Link, manifest: Manifest, item: Item, base: Manifest | None) -> None:
         with ExitStack() as stack:
-            (new, mark), old, base_mark = stack.enter_context(self._opened(manifest, item)), None, ""
+            (new, version), old, base_version = stack.enter_context(self._opened(manifest, item)), None, ""
             if base and (earlier := next((each for each in base.items if each.path == item.path), None)):
                 with suppress(ClusterError, OSError):
-                    old, base_mark = stack.enter_context(self._opened(base, earlier))
-            link.send(File(mark, base_mark))
+                    old, base_version = stack.enter_context(self._opened(base, earlier))
+            link.send(File(version, base_version))
             steps = changes.send(link, link.expect(Start), new, old, 1 if self._bandwidth else THREADS)
             for done, is_compared in stack.enter_context(closing(steps)):
                 if self.should_stop and done < new.size:

@@ -11,12 +11,12 @@ from msgspec.structs import replace
 from corral import ClusterError
 from corral.api.host import PERMANENT_STATUS_MAX
 from corral.deploy.commands import datastores, sparing
-from corral.guests import CENSUS, NAME, Census, GuestStatus, Host, MoveOrder, Schedule, decode_census
+from corral.guests import NAME, RECORD_SUMMARY, GuestStatus, Host, MoveOrder, RecordSummary, Schedule, decode_summary
 from corral.guests.operations import Operations
 from corral.guests.pure import verbs
-from corral.guests.pure.census import census_of
 from corral.guests.pure.records import Guest, Records
 from corral.guests.pure.status import HostStatus, pack
+from corral.guests.pure.summary import summary_of
 from corral.ipc.condition import KeptStatus
 from corral.monitor.guests import guests_in, outdated_in, places_of_records
 from corral.monitor.health import verdict_of
@@ -25,39 +25,42 @@ from tests.support.guests import faults
 from tests.support.verdicts import MOUNT, snapshot_of, state_of, with_votes
 from tests.unit.guests.domains import UUID, xml_with
 
-TWO, LOST = Census("data", 2), b'{"datastore":"lost","guests":7}'
+TWO, LOST = RecordSummary("data", 2), b'{"datastore":"lost","guests":7}'
 WEB = GuestStatus("web", "running", 2, datastores=("more",))
 
 
 def counted(world):
-    return decode_census(world.permanent.get(CENSUS) or b"")
+    return decode_summary(world.permanent.get(RECORD_SUMMARY) or b"")
 
 
-def test_the_census_follows_the_records_and_outlasts_all_services():
+def test_the_summary_follows_the_records_and_outlasts_all_services():
     async def story(world):
         assert world.permanent == {}
         for number, name in enumerate("gh", 1):
             await world.add_guest(name, number)
-            assert counted(world) == Census("data", number)
+            assert counted(world) == RecordSummary("data", number)
         await world.hosts[1].request("schedule", "g", force=True, schedule=Schedule(60, {"last": 1}, ("b:/r",)))
         await asyncio.sleep(1)
-        assert counted(world) == Census("data", 2, ("b:/r",))
+        assert counted(world) == RecordSummary("data", 2, ("b:/r",))
         await world.hosts[1].request("unprotect", "g")
         await asyncio.sleep(1)
         for host in world.hosts.values():
             host.stop_keeper(with_host=False)
         await asyncio.sleep(10)
-        assert (counted(world), [host.service for host in world.hosts.values()]) == (Census("data", 1), [None] * 3)
+        assert (counted(world), [host.service for host in world.hosts.values()]) == (
+            RecordSummary("data", 1),
+            [None] * 3,
+        )
         world.hosts[2].start_keeper()
         await asyncio.sleep(5)
         await world.hosts[2].request("unprotect", "h")
         await asyncio.sleep(1)
-        assert world.permanent[CENSUS] is None
+        assert world.permanent[RECORD_SUMMARY] is None
 
     faults.play(story)
 
 
-def test_the_census_follows_the_records_as_soon_as_a_corrald_stores_it():
+def test_the_summary_follows_the_records_as_soon_as_a_corrald_stores_it():
     async def story(world):
         world.without_permanent = {1, 2, 3}
         await world.add_guest("g", 1)
@@ -65,7 +68,7 @@ def test_the_census_follows_the_records_as_soon_as_a_corrald_stores_it():
         assert (counted(world), world.shown()["g"].state) == (None, "running")
         world.without_permanent = {1, 2}
         await asyncio.sleep(65)
-        assert counted(world) == Census("data", 1)
+        assert counted(world) == RecordSummary("data", 1)
         del world.records["g"]  # A host has failed before it could count.
         await asyncio.sleep(35)
         assert counted(world) is None
@@ -75,13 +78,13 @@ def test_the_census_follows_the_records_as_soon_as_a_corrald_stores_it():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("written", [b'{"datastore":"data","guests":7}', b"\xff", None, LOST])
-def test_a_wrong_census_is_corrected_unless_it_counts_other_records(written):
+def test_a_wrong_summary_is_corrected_unless_it_counts_other_records(written):
     async def story(world):
         await world.add_guest("g", 1)
         await asyncio.sleep(5)
-        world.permanent[CENSUS] = written
+        world.permanent[RECORD_SUMMARY] = written
         await asyncio.sleep(335)
-        assert counted(world) == (Census("lost", 7) if written == LOST else Census("data", 1))
+        assert counted(world) == (RecordSummary("lost", 7) if written == LOST else RecordSummary("data", 1))
 
     faults.play(story)
 
@@ -89,12 +92,12 @@ def test_a_wrong_census_is_corrected_unless_it_counts_other_records(written):
 def test_damaged_records_count_and_any_targets_fit():
     schedules = (Schedule(60, {"last": 1}, (f"{number}" + "\x01" * 4000,)) for number in range(9))
     guests = {str(each): Guest(definition.parse(xml_with()), 1, schedule=each) for each in schedules}
-    census = census_of(Records(guests, {UUID: "it is damaged"}), "data")
-    assert census.guests == 10
-    assert len(msgspec.json.encode(census)) <= PERMANENT_STATUS_MAX
+    summary = summary_of(Records(guests, {UUID: "it is damaged"}), "data")
+    assert summary.guests == 10
+    assert len(msgspec.json.encode(summary)) <= PERMANENT_STATUS_MAX
 
 
-def cluster(census=None, services=(), guests=(), silent=(), options="lost=kill", **host):
+def cluster(summary=None, services=(), guests=(), silent=(), options="lost=kill", **host):
     """The nodes in `services` report these guests, and those in `silent` have not renewed their status."""
 
     def state(node):
@@ -110,7 +113,7 @@ def cluster(census=None, services=(), guests=(), silent=(), options="lost=kill",
         return state_of(node, condition={"statuses": statuses, "mounts": (replace(MOUNT, options=options),)})
 
     snapshot = snapshot_of({node: state(node) for node in (1, 2, 3)})
-    return replace(snapshot, permanent={CENSUS: msgspec.json.encode(census)} if census else {})
+    return replace(snapshot, permanent={RECORD_SUMMARY: msgspec.json.encode(summary)} if summary else {})
 
 
 def codes(snapshot):
@@ -118,7 +121,7 @@ def codes(snapshot):
 
 
 ALL, UNKNOWN = (1, 2, 3), ("STATES_UNKNOWN", None)
-MOVED = {"records": "more", "trail": ("data", "data", "more")}
+MOVED = {"records": "more", "locations": ("data", "data", "more")}
 
 
 @pytest.mark.parametrize(
@@ -126,11 +129,11 @@ MOVED = {"records": "more", "trail": ("data", "data", "more")}
     [
         (cluster(), []),
         (cluster(TWO), [*(("HOST_UNFIT", node) for node in ALL), UNKNOWN]),
-        (cluster(Census("data", 2, ("b:/r",)), options=""), [UNKNOWN, ("REPLICA_LATE", None)]),
+        (cluster(RecordSummary("data", 2, ("b:/r",)), options=""), [UNKNOWN, ("REPLICA_LATE", None)]),
         (cluster(TWO, ALL, has_records=False), [UNKNOWN]),
         (cluster(TWO, ALL, records="more"), [UNKNOWN]),
         (cluster(TWO, [3], silent=[1, 2]), [("HOST_UNFIT", 1), ("HOST_UNFIT", 2), UNKNOWN]),
-        # The census has missed a protection, the end of all, or a move of the records.
+        # The record summary has missed a protection, the end of all, or a move of the records.
         (cluster(None, ALL, (WEB,)), []),
         (cluster(TWO, ALL), []),
         (cluster(TWO, ALL, (WEB,), **MOVED), []),
@@ -159,7 +162,7 @@ def test_an_upgrade_learns_of_the_outdated_receivers_that_a_schedule_uses():
 
 
 def test_a_new_host_gets_the_datastore_of_the_records_while_no_service_runs():
-    assert places_of_records(cluster(Census("more", 1))) == ["more"]
+    assert places_of_records(cluster(RecordSummary("more", 1))) == ["more"]
 
 
 @pytest.mark.parametrize("snapshot", [cluster(TWO), cluster(None, ALL, (WEB,)), cluster(TWO, ALL, has_records=False)])
@@ -216,7 +219,7 @@ def test_only_a_forced_removal_of_their_datastore_forgets_the_guests(monkeypatch
             datastores.Datastores.remove(commands, "data", MagicMock(side_effect=ClusterError("operator")), force=True)
     asked.assert_not_called()
     datastores.Datastores.remove(commands, "data", MagicMock(), force=True)
-    assert asked.call_args.kwargs == {"name": CENSUS, "data": None, "valid": None}
+    assert asked.call_args.kwargs == {"name": RECORD_SUMMARY, "data": None, "valid": None}
     assert not is_configured or commands._members().perform.call_args_list[0].args[1].is_lost
 
 
@@ -268,10 +271,10 @@ def test_the_records_move_alone_also_beside_a_damaged_one():
     ("snapshot", "name", "is_configured", "words"),
     [
         (cluster(None, ALL, has_records=False), "gone", False, ""),
-        (cluster(None, ALL, has_records=False), "gone", True, "remove gone --force"),  # 0.4.0 has left no census.
-        (cluster(Census("gone", 2), ALL, has_records=False), "gone", False, "remove gone --force"),
+        (cluster(None, ALL, has_records=False), "gone", True, "remove gone --force"),  # 0.4.0 has left no summary.
+        (cluster(RecordSummary("gone", 2), ALL, has_records=False), "gone", False, "remove gone --force"),
         (cluster(), MOUNT.filesystem, False, "drain it without --lost"),
-        (cluster(Census("more", 2), [1], has_records=False), "gone", False, "are on the datastore more"),
+        (cluster(RecordSummary("more", 2), [1], has_records=False), "gone", False, "are on the datastore more"),
     ],
 )
 def test_the_records_are_given_up_only_after_the_removal_of_their_datastore(snapshot, name, is_configured, words):

@@ -14,14 +14,14 @@ import msgspec
 from corral.guests.pure.records import NAME, TARGETS_MAX, Records
 from corral.guests.pure.status import UNPACKED_MAX, Overview, Unprotected, is_reported
 
-CENSUS: Final = f"{NAME}:records"  # The status has this name.
+RECORD_SUMMARY: Final = f"{NAME}:records"  # The status has this name.
 LOST_LUN: Final = "docs/recover/troubleshooting.md"  # This page has the steps after a loss of the records.
 TARGET_MAX: Final = 200  # So many characters of a target are kept, because a permanent status is small.
 UNPROTECTED: Final = f"{NAME}:unprotected:{{}}"  # Each node with unprotected guests has a status of this name.
 UNPROTECTED_MAX: Final = 4000  # All permanent statuses share a small space, so each of these has at most 4,000 bytes.
 
 
-class Census(msgspec.Struct, frozen=True):
+class RecordSummary(msgspec.Struct, frozen=True):
     """This `datastore` has the records of so many `guests`. `targets` has the first targets of their replicas."""
 
     datastore: str
@@ -29,16 +29,16 @@ class Census(msgspec.Struct, frozen=True):
     targets: tuple[str, ...] = ()
 
 
-def census_of(records: Records, datastore: str) -> Census | None:
+def summary_of(records: Records, datastore: str) -> RecordSummary | None:
     """Returns the status for these records, or None if there is no record."""
     targets = sorted({each[:TARGET_MAX] for guest in records.guests.values() for each in guest.targets})
     guests = len(records.guests) + len(records.damaged)
-    return Census(datastore, guests, tuple(targets[:TARGETS_MAX])) if guests else None
+    return RecordSummary(datastore, guests, tuple(targets[:TARGETS_MAX])) if guests else None
 
 
-def decode_census(data: bytes) -> Census | None:
+def decode_summary(data: bytes) -> RecordSummary | None:
     with suppress(msgspec.DecodeError, ValueError, RecursionError):
-        return msgspec.json.decode(data, type=Census)
+        return msgspec.json.decode(data, type=RecordSummary)
     return None
 
 
@@ -66,7 +66,7 @@ def unpack_unprotected(data: bytes) -> UnprotectedList:
     return UnprotectedList()
 
 
-def is_accounted_for(census: Census, seen: Overview) -> bool:
-    """Returns whether the services report the records that a census has counted, even if those have moved since."""
+def is_accounted_for(summary: RecordSummary, seen: Overview) -> bool:
+    """Returns whether the services report the records that a summary has counted, even if those have moved since."""
     readers = (each.host for each in seen.hosts.values() if each.host.has_records)
-    return is_reported(seen) and any(census.datastore in (host.records, *host.trail) for host in readers)
+    return is_reported(seen) and any(summary.datastore in (host.records, *host.locations) for host in readers)
