@@ -24,7 +24,7 @@ PROTECTED = "protected"  # This file in STATE lists the guests that had a record
 TEST_NAME = "corral-hook-test"  # The service starts a guest of this name to learn whether libvirt runs the hook.
 TEST_REFUSAL = "the hook of corral works"
 ANSWER_S = 60
-LOCAL_S = 6  # A guest that is not listed, and has no file on a datastore, waits only so long for the service.
+LOCAL_S = 6  # A guest that is not listed, and has no file on a datastore, waits only this long for the service.
 PREFIX = "corral: "
 ADMITTED = "admitted"
 

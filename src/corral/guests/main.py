@@ -48,12 +48,12 @@ _LOADED_NOW: Final = corral.unshared_bytes
 
 STATE: Final = Path(hook.STATE)
 RUNTIME: Final = Path("/run/corral-guests")
-HOST_MEMORY: Final = 1 << 30  # The host keeps so many bytes for itself, or a quarter if that is less.
+HOST_MEMORY: Final = 1 << 30  # The host keeps this number of bytes for itself, or a quarter if that is less.
 RECONNECT_S: Final = 3600
-SILENT_S: Final = 30  # A service whose loop stands still for so long is killed, because it may hold the lock.
+SILENT_S: Final = 30  # A service whose loop stands still for this time is killed, because it may hold the lock.
 START_S: Final = 300  # Before its first sign of life it holds no lock, and an overloaded host loads its modules slowly.
-WAITS: Final = 10  # Each of these two limits is divided into so many waits.
-LAST_WRITES_S: Final = 10  # A service that stops has so long to record the end of its last guest.
+WAITS: Final = 10  # Each of these two limits is divided into this number of waits.
+LAST_WRITES_S: Final = 10  # A service that stops has this time to record the end of its last guest.
 ASK_AGAIN_S: Final = 1
 LIFE: Final = b"."  # The service sends these two bytes to the keeper.
 WAKE: Final = b"!"

@@ -23,13 +23,13 @@ from corral.snapshots.restore_phases import NEXT, Next
 from corral.snapshots.subject import GUEST, MIXED, OF_CORRAL, Subject
 
 COMMAND_S: Final = 300
-AFTER_S: Final = 600  # The command of --after begins at the latest so long after that of --before.
+AFTER_S: Final = 600  # The command of --after begins at most this long after that of --before.
 CATCH_UP_S: Final = 1
-HOLD_S: Final = 2.0  # Without --before, the last step keeps writers waiting for at most so long.
-ATTEMPTS_S: Final = 20  # A step is repeated for so long while programs change the names in the directory.
+HOLD_S: Final = 2.0  # Without --before, the last step keeps writers waiting for at most this long.
+ATTEMPTS_S: Final = 20  # A step is repeated for this time while programs change the names in the directory.
 MOUNT_ROOT: Final = 0x2000  # This is an attribute of statx(2).
 POLL_S: Final = 0.005  # A guest may stand still meanwhile.
-OMITTED_MAX: Final = 20  # A manifest names so many entries that it leaves out, and counts the others.
+OMITTED_MAX: Final = 20  # A manifest names this number of entries that it leaves out, and counts the others.
 SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 MIXES: Final = "each file has its own moment, because the mount on this host has version 0.5.0; upgrade it"
 WHOLE: Final = ("undone", "done")

@@ -22,8 +22,8 @@ from corral.snapshots.restore_plan import Plan
 from corral.snapshots.restore_procedure import Procedure
 from corral.snapshots.subject import MIXED, Pinned, Subject, opened
 
-LISTED_MAX: Final = 100_000  # The search for newer files ends after so many.
-COMPARED: Final = 1 << 20  # So many bytes are read at once.
+LISTED_MAX: Final = 100_000  # The search for newer files ends after this number of files.
+COMPARED: Final = 1 << 20  # A read has this size.
 UNENDED: Final = "warning: an earlier restore has not ended; repeat it for the same files, or restore without --disk"
 
 

@@ -10,7 +10,7 @@ from typing import Annotated, Final
 import msgspec
 
 PREFIX: Final = "corral:snapshots:"  # The name of the datastore follows.
-SUBJECT_MAX: Final = 200  # So many characters of a path are kept, because a permanent status is small.
+SUBJECT_MAX: Final = 200  # A path is cut to this length, because a permanent status is small.
 
 Count = Annotated[int, msgspec.Meta(ge=0)]
 Time = Annotated[float, msgspec.Meta(ge=0, lt=1 << 36)]
@@ -25,7 +25,7 @@ class Named(msgspec.Struct, frozen=True):
 
 
 class Holding(msgspec.Struct, frozen=True):
-    """So many `subjects` have snapshots on a datastore, and the space of those of `uncounted` ones is not known. The
+    """`subjects` counts the subjects with snapshots on a datastore, and `uncounted` those whose space is not known. The
     others hold up to `held_bytes`, and the subject `largest` the most. Writes after the time of day `counted` may be
     missing in that figure. The sum was made at the time `summed`."""
 

@@ -18,7 +18,7 @@ from corral.snapshots.owners import ACL, give, owner_at
 MAGIC: Final = b"QFI\xfb"
 HEADER: Final = struct.Struct(">4s4xQI")  # A qcow2 image begins with its magic, and the place of its backing file.
 PATH_MAX: Final = 1023
-START: Final = 1 << 16  # The name of the backing file must end within so many bytes of an image.
+START: Final = 1 << 16  # The name of the backing file must end within this number of bytes of an image.
 FEATURES: Final = struct.Struct(">4sI64xQ")  # A qcow2 image has its magic, its version and its incompatible features.
 DATA_FILE: Final = 4
 SIZE_AT: Final = 16  # The header has the length of the name of the backing file here.

@@ -22,7 +22,7 @@ from corral.snapshots.inventory import MEDIA, Kind, Reference, Role, attribute, 
 from corral.snapshots.manifest import FROM_POINT, Item, Manifest
 
 OF_TOOL: Final = ".snapshots"  # The plugin for Proxmox VE keeps the snapshots of an image in IMAGE.snapshots.
-NAMED_MAX: Final = 20  # A report names so many files that are newer than the snapshot.
+NAMED_MAX: Final = 20  # A report names this number of files that are newer than the snapshot.
 SAVED: Final = "the guest loses its saved memory, which no snapshot keeps; to keep that work, start it and shut it down"
 
 

@@ -27,7 +27,7 @@ Rule = Mapping[str, int]
 
 
 def parse(text: str) -> dict[str, int]:
-    """Reads a rule. A number alone stands for the last so many snapshots. Raises ClusterError."""
+    """Reads a rule. A number alone stands for that number of newest snapshots. Raises ClusterError."""
     rule: dict[str, int] = {}
     for part in text.split(","):
         period, _, count = (each.strip() for each in part.rpartition("="))

@@ -15,7 +15,7 @@ from corral.snapshots.manifest import Manifest
 from corral.snapshots.paths import all_below, is_dir
 from corral.snapshots.subject import Subject
 
-SPACE_S: Final = 10  # The wait for the space of removed files ends if no more has become free for so long.
+SPACE_S: Final = 10  # The wait for the space of removed files ends when no more has become free for this time.
 SPACE_MAX_S: Final = 600
 NO_SAFETY: Final = ", or omit the snapshot of the present state with --discard"
 

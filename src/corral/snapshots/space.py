@@ -29,14 +29,15 @@ from corral.snapshots.replicas.results import sendable
 from corral.snapshots.subject import GUEST, MANIFEST_MAX, PART, USAGE, Pinned, Stored, Subject, opened, survey
 
 AGE_S: Final = 6 * 3600  # A comparison with the live files is repeated after this time, unless space is short.
-FRESH_S: Final = 60  # Without a comparison, a new snapshot counts as equal to the live files for so long.
+FRESH_S: Final = 60  # Without a comparison, a new snapshot counts as equal to the live files for this time.
 FEW: Final = 20  # With more subjects, the sum for a datastore is made at most once in SUM_S for each of them.
 SUM_S: Final = 0.5
 
 
 class Share(msgspec.Struct, frozen=True, array_like=True):
-    """A snapshot holds so many bytes on each datastore while the snapshot with the id `successor` follows it. If the
-    figure depends on a live file, it lacks the writes after the time of day `counted`. Otherwise that field is 0."""
+    """`held` has the bytes that a snapshot holds on each datastore while the snapshot with the id `successor` follows
+    it. If the figure depends on a live file, it lacks the writes after the time of day `counted`. Otherwise that field
+    is 0."""
 
     successor: str
     held: dict[str, int]
@@ -179,8 +180,8 @@ def left_on(subject: Subject, datastores: Collection[str]) -> list[str]:
 
 
 class Summary(NamedTuple):
-    """A subject has so many `snapshots`, with files in these `places`. `usage` is None if no manifest can be read,
-    and has only the fields of the newest one if they have not been counted."""
+    """`snapshots` counts the snapshots of a subject, whose files are in these `places`. `usage` is None if no manifest
+    can be read, and has only the fields of the newest one if they have not been counted."""
 
     key: str
     snapshots: int

@@ -285,7 +285,7 @@ async def succeeds(world, action, host):
 
 
 async def struck(world, action, steps, others, *, is_off):
-    """After so many steps of an action, a fault or a command strikes, and perhaps another fault."""
+    """After this number of steps of an action, a fault or a command strikes, and perhaps another fault."""
 
     def stepped(host):
         nonlocal steps

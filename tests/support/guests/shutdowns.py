@@ -22,10 +22,10 @@ from tests.support.guests.libvirt import LAN, LOCAL_DISK, PLUGGED, USB, Libvirt,
 from tests.support.guests.stories import runs_within
 from tests.support.guests.world import TICK, Host, World
 
-DEAF_S = 8  # A guest ignores its power button for so long after its start.
-UNPROTECTED_S = 300  # libvirt-guests waits so long for each guest.
+DEAF_S = 8  # A guest ignores its power button for this time after its start.
+UNPROTECTED_S = 300  # libvirt-guests waits this long for each guest.
 UNMOUNT_S = 10
-ARRIVAL_S = 25  # A start or a migration that a host has admitted takes at most so long.
+ARRIVAL_S = 25  # A start or a migration that a host has admitted takes at most this long.
 
 
 class SlowLibvirt(Libvirt):

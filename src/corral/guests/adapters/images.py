@@ -26,7 +26,7 @@ from corral.snapshots.qcow2 import backing_file
 from corral.snapshots.replicas.messages import KEY
 from corral.snapshots.subject import OF_CORRAL
 
-SEARCH_MAX: Final = 2000  # The search for an overlay looks at so many names on each datastore.
+SEARCH_MAX: Final = 2000  # The search for an overlay looks at this number of names on each datastore.
 SNAPSHOT_S: Final = 600  # An overlay is created at most this long before the last write to the disk below it.
 LAG_S: Final = 60  # The time of an overlay with data is at most this much older than that of the disk below it.
 SWITCH_S: Final = 10  # The time of a file, and libvirt's report of a snapshot, may each be some seconds behind.

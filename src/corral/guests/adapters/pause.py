@@ -17,7 +17,7 @@ from corral.snapshots.definition import Definition
 from corral.snapshots.paths import exists, matching
 
 NOTES: Final = Path("/run/corral-guests/paused")
-AGENT_S: Final = 30  # The guest agent has so long for each answer.
+AGENT_S: Final = 30  # The guest agent has this time for each answer.
 REFUSED: Final = "unable to execute"  # An error of the agent itself has these words. Its code depends on the version.
 HOOK: Final = "hook"  # The agent's hook runs before a freeze, and after a thaw. It may lock a database, and then fail.
 

@@ -39,9 +39,9 @@ IMAGE_LIST: Final = re.compile(r"sighting\.([0-9]+)")
 IMAGE_LIST_S: Final = 2  # A start waits at most this long for an image list, whose host may have lost its paths.
 RECORD_MAX: Final = 1 << 20
 RESERVE: Final = 4 << 20  # A file of this size makes room for records on a full datastore.
-PIECE: Final = 128 << 10  # It shrinks by so much at a time, because the guests take all space that a record leaves.
+PIECE: Final = 128 << 10  # It shrinks in steps of this size, because the guests take all space that a record leaves.
 REREAD_S: Final = 120  # An edit in place leaves the directory alone, and is found after this time.
-SEARCH_S: Final = 1  # A start waits so long for a search of the datastores that it does not need, which may hang.
+SEARCH_S: Final = 1  # This limits the search of a datastore that the guest does not need, which may hang.
 LISTINGS: Final = 4
 READERS: Final = 8
 

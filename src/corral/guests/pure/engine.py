@@ -19,14 +19,14 @@ from corral.guests.pure.placement import Placement
 from corral.guests.pure.records import Domain, End, Guest, Host, Restart, Runner, Wanted
 from corral.snapshots.definition import Definition
 
-STABLE_S: Final = 600  # The attempts of a guest that has run for so long are forgotten.
+STABLE_S: Final = 600  # The attempts of a guest that has run for this time are forgotten.
 ATTEMPTS_KEPT: Final = 64
 TURN_S: Final = 15  # The next best host acts after this time.
-PAUSE_S: Final = (0, 0, 5, 15, 60, 120, 300)  # A start waits this long after so many earlier attempts.
+PAUSE_S: Final = (0, 0, 5, 15, 60, 120, 300)  # A start waits this long. The index counts its attempts.
 STARTER_S: Final = 30  # Another host takes over a start that libvirt has not begun after this time.
 ORDER_S: Final = 120  # A guest waits at most this long for one of a higher priority.
 FENCE_S: Final = 90  # A host with guests and without a watchdog is fenced when it has been absent this long.
-STARTS_MAX: Final = 4  # A host starts so many guests at a time.
+STARTS_MAX: Final = 4  # A host starts this number of guests at a time.
 RESTARTS_KEPT: Final = 3
 UNSTARTED: Final = "{} has not begun its start in {} s; other starts may be slow there"
 

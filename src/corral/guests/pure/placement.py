@@ -11,7 +11,7 @@ from typing import Final, final
 from corral.guests.pure.records import CANNOT_RECEIVE, CANNOT_START, End, Guest, Host
 from corral.guests.pure.rules import Label
 
-WARNING_WEIGHT: Final = 3  # A failed check of a host counts as so many failed starts there.
+WARNING_WEIGHT: Final = 3  # A failed check of a host counts as this number of failed starts there.
 
 
 @final

@@ -23,8 +23,8 @@ from corral.snapshots.replicas.results import Replica
 
 Label = Callable[[int], str]  # It returns the name of a node.
 
-SPARED_S: Final = 86400  # A schedule deletes nothing for so long after a restore.
-SPARED_MAX: Final = 25  # That ends early when so many snapshots have expired.
+SPARED_S: Final = 86400  # A schedule deletes nothing for this time after a restore.
+SPARED_MAX: Final = 25  # That ends early when this number of snapshots have expired.
 REASONS: Final = {
     End.MIGRATED: "it has left {} in a migration that no other host has completed",
     End.CRASHED: "its QEMU has crashed or was killed on {}",

@@ -62,7 +62,7 @@ def _explanation(state: State, seconds: float) -> str:
 
 
 def active_domain(name: str, memory: int, state: State, seconds: float) -> Domain:
-    """Describes an active guest that has been in this `state` for so many `seconds`."""
+    """Describes an active guest that has been in this `state` for the given `seconds`."""
     is_up = state[0] != ENDING and (state[0] != PAUSED or state[1] not in NOT_UP)  # The source of a migration ends too.
     return Domain(
         name, None, is_up, memory, has_io_error=state == IO_ERROR, pause=_explanation(state, seconds),

@@ -18,7 +18,7 @@ from corral.snapshots.replicas.results import TEXT_MAX, Replica
 
 PACKED_MAX: Final = 60_000  # This is the limit of `Cluster.set_status`.
 UNPACKED_MAX: Final = 8 << 20
-LATE_S: Final = 900  # The transfer of a replica may take so long.
+LATE_S: Final = 900  # The transfer of a replica may take this long.
 ACTIVE: Final = ("running", "paused", "starting", "stopping")
 NO_SERVICE: Final = "no host runs the service corral-guests (docs/workloads/high-availability.md)"
 

@@ -16,13 +16,14 @@ from corral.guests.pure.status import UNPACKED_MAX, Overview, Unprotected, is_re
 
 RECORD_SUMMARY: Final = f"{NAME}:records"  # The status has this name.
 LOST_LUN: Final = "docs/recover/troubleshooting.md"  # This page has the steps after a loss of the records.
-TARGET_MAX: Final = 200  # So many characters of a target are kept, because a permanent status is small.
+TARGET_MAX: Final = 200  # A target is cut to this length, because a permanent status is small.
 UNPROTECTED: Final = f"{NAME}:unprotected:{{}}"  # Each node with unprotected guests has a status of this name.
 UNPROTECTED_MAX: Final = 4000  # All permanent statuses share a small space, so each of these has at most 4,000 bytes.
 
 
 class RecordSummary(msgspec.Struct, frozen=True):
-    """This `datastore` has the records of so many `guests`. `targets` has the first targets of their replicas."""
+    """This `datastore` has the records, and `guests` is their number. `targets` has the first targets of their
+    replicas."""
 
     datastore: str
     guests: Annotated[int, msgspec.Meta(ge=1)]

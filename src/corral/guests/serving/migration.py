@@ -23,18 +23,18 @@ from corral.guests.serving.service import SETTLE_S, Service
 from corral.snapshots import definition as definitions
 from corral.snapshots.definition import Copy
 
-DRAIN_S: Final = 120  # A drained host takes no guests for so long, which is enough to put it on standby.
-THAW_S: Final = 60  # A migration waits so long for the end of a snapshot.
+DRAIN_S: Final = 120  # A drained host takes no guests for this time, which is enough to put it on standby.
+THAW_S: Final = 60  # A migration waits this long for the end of a snapshot.
 SHUTDOWN_S: Final = 120  # Migrations leave this time to the guests that must shut down, or half of the whole time.
 LEARN_S: Final = 15  # A new service knows the records and the other hosts after this time.
 PREPARE_S: Final = 60  # A migration is aborted if it has sent nothing after this time. That includes the other hook.
 PREALLOCATION_S: Final = 2  # Once that hook has admitted the guest, this is added for each GiB of its memory.
-STALL_S: Final = 30  # After its first byte, it is aborted when it has sent nothing for so long.
+STALL_S: Final = 30  # After its first byte, it is aborted when it has sent nothing for this time.
 WATCH_S: Final = 2
-AVOID_S: Final = 600  # The destination of such a migration is the last choice for so long.
-RESUME_S: Final = 2  # An evacuation looks so often for paused guests that must shut down.
+AVOID_S: Final = 600  # The destination of such a migration is the last choice for this time.
+RESUME_S: Final = 2  # An evacuation looks at this interval for paused guests that must shut down.
 QUICK_S: Final = 15  # An evacuation repeats a migration only if it has failed so soon, because others wait.
-TARGETS_MAX: Final = 3  # A guest tries so many destinations.
+TARGETS_MAX: Final = 3  # A guest tries this number of destinations.
 
 log = logging.getLogger("corral.guests")
 

@@ -20,7 +20,7 @@ from corral.guests.serving.chores import LOOK_S
 from corral.guests.serving.service import Service
 from corral.snapshots.replicas.results import Replica, Sending
 
-TRANSFERS_MAX: Final = 2  # A host makes so many transfers to each target at a time.
+TRANSFERS_MAX: Final = 2  # A host makes this number of transfers to each target at a time.
 TURN_S: Final = 600  # After this time, a transfer gives way to those that wait.
 STOP_S: Final = 1800  # It is killed if it does not stop within this time.
 RETRY_S: Final = 300

@@ -30,7 +30,7 @@ from corral.snapshots import retention
 from corral.snapshots.definition import Copy, Definition, Obstacle
 from corral.snapshots.replicas.results import sendable
 
-ENDING_S: Final = 15  # A start waits so long for the end of a guest that was told to stop.
+ENDING_S: Final = 15  # A start waits this long for the end of a guest that was told to stop.
 PIN: Final = "change that, or name only its own host with --hosts"
 
 _decoder: Final = msgspec.json.Decoder(verbs.AnyRequest)

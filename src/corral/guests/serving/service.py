@@ -52,7 +52,7 @@ CONFIRMED_S: Final = 5  # The keeper acts on a confirmation within this time.
 STUCK_S: Final = 10  # The datastore counts as hanging after this time.
 VALID_S: Final = 60
 IMAGE_LIST_S: Final = 60
-TRIES: Final = 20  # A change of a record is repeated so often if other hosts change it too.
+TRIES: Final = 20  # A change of a record gets this number of tries if other hosts change it too.
 REPORTERS: Final = 2
 NOT_READ: Final = "it has not read the records yet"
 

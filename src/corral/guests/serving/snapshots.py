@@ -30,17 +30,17 @@ from corral.snapshots.inventory import Kind, Role
 from corral.snapshots.manifest import Consistency
 from corral.snapshots.subject import GUEST, Subject
 
-CATCH_UP_S: Final = 1  # The clones catch up for so long with the writes that a freeze causes.
+CATCH_UP_S: Final = 1  # The clones catch up for this time with the writes that a freeze causes.
 PAUSE_S: Final = 20  # A guest is continued after this time, and its snapshot is discarded.
 RETRY_S: Final = 300  # A scheduled snapshot that has failed is tried again after this time at the latest.
 LATE_S: Final = 900  # A scheduled snapshot is overdue if it takes longer.
 LATE: Final = f"its scheduled snapshot has waited for {LATE_S} s for a datastore or for other snapshots"
 STANDS: Final = "it may still be frozen or paused for a snapshot, so check its qemu-guest-agent"
-SCHEDULED_MAX: Final = 2  # A host makes so many scheduled snapshots at a time.
+SCHEDULED_MAX: Final = 2  # A host makes this number of scheduled snapshots at a time.
 COMPARE_S: Final = 3600  # The files of a stopped guest with a replica are compared this often if it has no schedule.
 UNCOMPARED: Final = "it is not known whether its files have changed since its last snapshot"
 LATE_COMPARISON: Final = f"{UNCOMPARED}, because their comparison has waited for {LATE_S} s for a datastore"
-SHOWN: Final = 3  # The record lists so many snapshots.
+SHOWN: Final = 3  # The record lists this number of snapshots.
 WORKS_MAX: Final = 16  # Further requests are refused, so that those for other commands still get their turns.
 CLOSE_S: Final = 2 * pause.AGENT_S + PAUSE_S
 

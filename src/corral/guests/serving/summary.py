@@ -16,7 +16,7 @@ from corral.guests.serving.locations import keep_locations
 
 COMPARE_S: Final = 300  # Another host may have written an outdated record summary just before it has failed.
 RETRY_S: Final = 30
-TURN_S: Final = 1  # Each host waits so long for each host before it, so that usually only one writes.
+TURN_S: Final = 1  # Each host waits this long for each host before it, so that usually only one writes.
 
 log = logging.getLogger("corral.guests")
 

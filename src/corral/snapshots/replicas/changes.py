@@ -12,7 +12,7 @@ from corral.snapshots.replicas.content import ZEROS, Image, Piece
 from corral.snapshots.replicas.link import Link, WrongBase, frame
 from corral.snapshots.replicas.messages import BLOCK, CHUNK, HASH, Ask, Changes, Hashes, Range, Start, hash_offset
 
-AHEAD: Final = 8  # So many pieces are read, and so many wait for their hashes.
+AHEAD: Final = 8  # This number of pieces is read, and as many wait for their hashes.
 
 
 def _ahead[T](items: Iterable[T]) -> Iterator[T]:

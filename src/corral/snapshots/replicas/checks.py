@@ -24,7 +24,7 @@ from corral.snapshots.subject import MANIFEST_MAX
 
 CHECKED: Final = "checked"
 PASS_S: Final = 6 * 86400  # With this, daily sessions complete a pass within a week too.
-DAMAGE_S: Final = 86400  # Damage is reported until a transfer has healed it, and at least for so long.
+DAMAGE_S: Final = 86400  # Damage is reported until a transfer has healed it, and at least for this time.
 SLICE_MIN: Final = 16 << 20
 SLICE_SHARE: Final = 0.1  # A slice may take this share of the time since the last one, within the next two limits.
 SLICE_MIN_S: Final = 1
@@ -131,7 +131,7 @@ class Slice:
         self._read(count, min(max(SLICE_MIN_S, SLICE_SHARE * elapsed), SLICE_MAX_S))
 
     def _read(self, count: float, seconds: float) -> None:
-        """Goes on with the pass until its end, or for about so many bytes or seconds."""
+        """Goes on with the pass until its end, or until it has about reached the given bytes or seconds."""
         last, checked, began = self._last, self._checked, time.monotonic()
         checked.at, saved = time.time(), began
         items = sorted((it for it in last.note.manifest.items if it.path >= checked.path), key=lambda it: it.path)

@@ -260,7 +260,7 @@ class Incoming:
             raise WrongBase("a clone, or a file of an interrupted transfer, has lost data")
 
     def checkpoint(self, item: Item, arriving: Arriving, seconds: float = CHECKPOINT_S) -> None:
-        """Records the progress, if the last record is so many seconds old."""
+        """Records the progress, if the last record has at least the given age."""
         if time.monotonic() - self._saved_at >= seconds:
             arriving.sync()
             self._note.copies[item.path] = replace(self._note.copies[item.path], done=arriving.done)

@@ -9,8 +9,8 @@ from corral.snapshots.manifest import Manifest
 VERSION: Final = 1
 BLOCK: Final = 4096
 CHUNK: Final = 16 * BLOCK
-HASH: Final = 16  # The hash of a chunk has so many bytes.
-PIECE: Final = 32  # One message has the data of at most so many chunks.
+HASH: Final = 16  # The hash of a chunk has this number of bytes.
+PIECE: Final = 32  # One message has the data of at most this number of chunks.
 SIZE_MAX: Final = 1 << 48
 RANGES_MAX: Final = 1024
 KEY: Final = r"guest-[0-9a-f-]{36}|directory-[0-9a-f]{32}"
@@ -144,5 +144,5 @@ def length_of(ranges: list[Range]) -> int:
 
 
 def hash_offset(offset: int) -> int:
-    """Returns the length of the hashes of so many bytes, which are whole chunks."""
+    """Returns the length of the hashes for the bytes before `offset`, which are whole chunks."""
     return offset // CHUNK * HASH

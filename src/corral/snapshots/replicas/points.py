@@ -44,7 +44,7 @@ EXPIRED: Final = "expired"
 NAME: Final = re.compile(r"([0-9]{6,})-([0-9]{8}T[0-9]{6}Z)")
 TIME: Final = "%Y%m%dT%H%M%SZ"
 KEEP_S: Final = 10  # A reader waits for this time if old points are just being deleted.
-PRUNED_MAX: Final = 4  # If the clock is wrong, one transfer deletes only so many points.
+PRUNED_MAX: Final = 4  # If the clock is wrong, one transfer deletes only this number of points.
 
 
 class Progress(msgspec.Struct, frozen=True):
@@ -62,7 +62,7 @@ class Progress(msgspec.Struct, frozen=True):
 
 class Note(msgspec.Struct, frozen=True):
     """The note of a point. `copies` has an entry for the path of each item that has begun to arrive. Its
-    transfer has `written` so many bytes."""
+    transfer has stored `written` bytes."""
 
     manifest: Manifest
     copies: dict[str, Progress]

@@ -13,8 +13,8 @@ import msgspec
 
 TEXT_MAX: Final = 500
 PREFIX: Final = "corral:replica:"
-UNWATCHED_MAX: Final = 500  # So many results without a period are kept.
-ERRORS_MAX: Final = 100  # So many results have the text of their error, so that all have room for a failure.
+UNWATCHED_MAX: Final = 500  # At most this number of results without a period are kept.
+ERRORS_MAX: Final = 100  # Only this number of results keep their error text, so that all have room for a failure.
 NO_ROOM: Final = "the output of `corral snapshot send` has the cause"
 DAMAGED: Final = "damaged"
 UNREAD: Final = "unread"

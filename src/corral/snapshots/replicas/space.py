@@ -20,12 +20,12 @@ from corral.snapshots.replicas import points
 from corral.snapshots.replicas.points import INCOMING, NOTE
 from corral.snapshots.subject import try_lock
 
-IDLE_S: Final = 7 * 86400  # A transfer that has not gone on for so long is abandoned.
+IDLE_S: Final = 7 * 86400  # A transfer that has not gone on for this time is abandoned.
 RESERVE: Final = 0.02  # This share of the filesystem stays free, but at most RESERVE_MAX bytes.
 RESERVE_MAX: Final = 1 << 30
 DROPPED: Final = "dropped"
 PAUSE_S: Final = 6 * 3600
-MARGIN: Final = 1.1  # A filesystem needs up to so many bytes for each one that is written.
+MARGIN: Final = 1.1  # A filesystem needs up to this number of bytes for each one that is written.
 
 
 class Dropped(msgspec.Struct, frozen=True):
@@ -49,7 +49,7 @@ class Room:
         self._size: Final = sum(each.size for each in manifest.items)
         found = os.statvfs(subject)
         self._reserve: Final = int(min(RESERVE * found.f_blocks * found.f_frsize, RESERVE_MAX))
-        self._credit = 0  # So many bytes may be written before the next look at the free space.
+        self._credit = 0  # This number of bytes may be written before the next look at the free space.
         self.written = 0  # This includes the bytes of the earlier sessions of the transfer.
 
     def __enter__(self) -> Room:
@@ -77,7 +77,7 @@ class Room:
         return (found := os.statvfs(self._subject)).f_bavail * found.f_frsize
 
     def claim(self, count: int, *, is_whole: bool = True) -> None:
-        """Raises OSError unless so many bytes may be written. A file that `is_whole` shares nothing with a point. It
+        """Raises OSError unless `count` bytes may be written. A file that `is_whole` shares nothing with a point. It
         must leave twice the reserve, so that the changes of other subjects still arrive."""
         self._credit -= count
         if count and self._credit < 0:
