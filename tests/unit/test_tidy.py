@@ -257,3 +257,11 @@ def test_no_leftovers() -> None:
         for match in pattern.finditer(text)
     ]
     assert not found, "\n".join(found)
+
+
+def test_no_truth_value_is_a_factor_in_guests_and_snapshots() -> None:
+    factor = re.compile(
+        r" \* (?:(?:bool|any|isinstance)\(|\(not |[\w.]*\b_?(?:is|has)_|\([^()]* (?:[=!]=|[<>]|in|is) )"
+    )
+    paths = (path for path in SOURCES if name(path).startswith(("src/corral/guests/", "src/corral/snapshots/")))
+    assert not [name(path) for path in paths if factor.search(path.read_text())], "write `x if condition else y`"

@@ -280,7 +280,7 @@ class Operations:
         await self._until(name, has_result, seconds)
         guest, _ = await self._find(name)
         if guest.state != "running":
-            goes_on = "; the hosts go on trying" * (guest.state in ("starting", "waiting"))
+            goes_on = "; the hosts go on trying" if guest.state in ("starting", "waiting") else ""
             raise corral.ClusterError(f"the guest {name} is {guest.state}: {guest.why or 'no cause is known'}{goes_on}")
         return [f"the guest {name} runs on {self._label(guest.node)}"]
 
@@ -381,7 +381,8 @@ class Operations:
                 names = (await self._ask(node, verbs.Identify(uuid), PEER_S)).lines if node in hosts else None
             if names:
                 found[self._label(node)] = names[0]
-            silent += [self._label(node)] * (names is None)
+            if names is None:
+                silent.append(self._label(node))
         return found, silent
 
     async def _require_undefined(self, uuid: str, *, force: bool) -> None:

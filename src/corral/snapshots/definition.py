@@ -221,7 +221,7 @@ def migration_obstacle(xml: str, *, can_migrate_virtiofs: bool) -> str:
     if any(each.get("role") != "master" for each in root.iterfind("devices/shmem")):
         return "it has a <shmem> device whose role is not master"
     has_virtiofs = root.find("devices/filesystem/driver[@type='virtiofs']") is not None
-    return "this libvirt migrates no guest with a shared directory" * (has_virtiofs and not can_migrate_virtiofs)
+    return "this libvirt migrates no guest with a shared directory" if has_virtiofs and not can_migrate_virtiofs else ""
 
 
 def has_agent(xml: str) -> bool:
@@ -266,7 +266,7 @@ def digest(content: str | bytes) -> str:
 def image_digests(definition: Definition) -> frozenset[str]:
     """Returns a digest of each path to which a guest writes. An obstacle gets a digest too, because it may be the only
     sign of a disk that is no file. A device gets none, because a record lacks one that only the running guest has."""
-    obstacle = definition.obstacle * (definition.obstacle_kind is not Obstacle.DEVICE)
+    obstacle = definition.obstacle if definition.obstacle_kind is not Obstacle.DEVICE else ""
     return frozenset(map(digest, filter(None, (*definition.disks.values(), *definition.mirrors, obstacle))))
 
 

@@ -77,7 +77,7 @@ def inventory_of(subject: Subject, restore_id: str = "") -> Inventory:
         elif stat.S_ISDIR(status.st_mode):
             names = entries[status.st_ino] = {each.name: each.inode() for each in os.scandir(top / path)}
             waiting += (os.path.join(path, each) for each in sorted(names, reverse=True))
-            kind = "empty directory" * bool(path and not names)
+            kind = "empty directory" if path and not names else ""
         elif not stat.S_ISREG(status.st_mode):
             kind = "link" if stat.S_ISLNK(status.st_mode) else "special file"
         elif not (restore_id and name.startswith(HIDDEN + restore_id)):
@@ -250,4 +250,4 @@ def create(subject: Subject, name: str, rule: retention.Rule | None, before: str
     remark = (
         f"the other snapshots of this path belong to an earlier directory ({len(earlier)}); see `corral snapshot list`"
     )
-    return take(subject, name, rule, before, after) + [remark] * (0 < len(earlier) == len(snapshots))
+    return take(subject, name, rule, before, after) + ([remark] if 0 < len(earlier) == len(snapshots) else [])

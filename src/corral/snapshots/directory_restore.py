@@ -115,7 +115,7 @@ def _plan(
         f"the snapshot {manifest.name} is of an earlier directory with this path, which may have had another guest"
     )
     is_foreign = manifest.id in of_earlier(subject, subject.listing().snapshots)
-    return replace(plan, discards=discards, warnings=plan.warnings + (warning,) * is_foreign)
+    return replace(plan, discards=discards, warnings=plan.warnings + ((warning,) if is_foreign else ()))
 
 
 def preview(subject: Subject, name: str | Manifest, asked: Collection[str] = (), *, discards: bool = False) -> Plan:
@@ -123,7 +123,7 @@ def preview(subject: Subject, name: str | Manifest, asked: Collection[str] = (),
     is given by its manifest. This takes no lock, and changes nothing."""
     manifest = subject.find(name) if isinstance(name, str) else name
     plan = _plan(subject, manifest, asked, discards=discards, is_stored=isinstance(name, str))
-    warnings = ["an earlier restore has not ended, so this plan may change"] * is_being_restored(subject)
+    warnings = ["an earlier restore has not ended, so this plan may change"] if is_being_restored(subject) else []
     return replace(plan, warnings=(*plan.warnings, *warnings))
 
 

@@ -93,7 +93,9 @@ def _fit(device: Element, root: Element) -> None:
 
     def address(each: Element) -> object:
         found = each.find("address")
-        return found is not None and (found.attrib, attribute(each, "target", "bus") * (found.get("type") == "drive"))
+        if found is None:
+            return False
+        return found.attrib, attribute(each, "target", "bus") if found.get("type") == "drive" else ""
 
     others = [each for each in root.iterfind("devices/*") if each is not device]
     if address(device) in map(address, others):

@@ -56,7 +56,7 @@ def _having(
 
     def read(stored: Stored) -> str:
         manifests = filter(None, [stored.newest()]) if only_newest else stored.read()
-        return stored.key.removeprefix(GUEST) * any(each.subject == name for each in manifests)
+        return stored.key.removeprefix(GUEST) if any(each.subject == name for each in manifests) else ""
 
     return sorted(
         filter(None, survey(mounts, read, lambda it: it.startswith(GUEST) and wanted(it.removeprefix(GUEST))))

@@ -103,7 +103,7 @@ def backing_format(path: str) -> str:
     """Returns the format that the header of a qcow2 image declares for its backing file, or "". libvirt skips no
     padding, so it could miss an extension or find another one. Only the first one counts, and only without a twin."""
     kind, _, content = next(_extensions(header := _header(path)), (0, 0, b""))
-    return _text(content) * (kind == BACKING_FORMAT and header.count(BACKING_FORMAT.to_bytes(4, "big")) == 1)
+    return _text(content) if kind == BACKING_FORMAT and header.count(BACKING_FORMAT.to_bytes(4, "big")) == 1 else ""
 
 
 def declared_format(path: str) -> str:
@@ -192,7 +192,8 @@ def mapped_bytes(path: str, *, with_zeros: bool, check: Callable[[], None]) -> i
         for line in process.stdout or ():  # Each extent has a line, and there may be millions.
             check()
             for each in map(json.loads, EXTENT.findall(line)):
-                total += each["length"] * (each["data"] and not each["depth"] and (with_zeros or not each["zero"]))
+                if each["data"] and not each["depth"] and (with_zeros or not each["zero"]):
+                    total += each["length"]
     return int(facts(path)["virtual-size"]) if process.returncode else total
 
 

@@ -69,7 +69,8 @@ def with_value(text: str, name: str, value: Value) -> str:
     """Returns the text with this setting, and keeps all its other bytes. A new list must begin with the old one."""
     if (old := parse(text).settings.get(name)) is None:
         newline = "\r\n" if "\r\n" in text else "\n"
-        return f"{text}{newline * (text[-1:] not in ('', newline[-1]))}{name} = {spelled(value)}{newline}"
+        gap = "" if text[-1:] in ("", newline[-1]) else newline
+        return f"{text}{gap}{name} = {spelled(value)}{newline}"
     if isinstance(old.value, tuple) and old.value:
         assert isinstance(value, tuple), "a list stays a list"
         assert value[: len(old.value)] == old.value, "a list loses no entry"

@@ -205,5 +205,5 @@ def last_restore(
     if not (restore_id or left or outcome == "mixed"):
         return None
     text = f"the restore {restore_id} of the snapshot {name}" if restore_id else "a restore"
-    text += f" {SENTENCES[outcome]}" + f"; former files are in {', '.join(left)}" * bool(left)
+    text += f" {SENTENCES[outcome]}" + (f"; former files are in {', '.join(left)}" if left else "")
     return {"id": restore_id, "snapshot": name, "state": outcome, "aside": left, "text": text}

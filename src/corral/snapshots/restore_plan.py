@@ -141,7 +141,7 @@ class Plan(msgspec.Struct, frozen=True):
             is_of_point = self.snapshot.startswith(FROM_POINT)
             return f"{step.name} {'is made from the point' if is_of_point else 'is missing, and returns'}"
         if step.reason is None:
-            return f"{step.name} is replaced" + ", and its present content is lost" * self.discards
+            return f"{step.name} is replaced" + (", and its present content is lost" if self.discards else "")
         copy = "gets a copy" if step.new_name == step.name else f"uses {step.new_name}"  # A TPM gets another directory.
         fate = "stays as it is" if step.action is Action.KEEP else f"stays, and the guest {copy}"
         return f"{step.name} {fate}, because {BECAUSE[step.reason]}"
@@ -165,16 +165,16 @@ class Adoption(msgspec.Struct, frozen=True):
 
 def _about_disk(disk: Change) -> str:
     if disk.after is None:
-        return f"the disk {disk.part} leaves the guest" + f"; {disk.before} is not deleted" * bool(disk.before)
+        return f"the disk {disk.part} leaves the guest" + (f"; {disk.before} is not deleted" if disk.before else "")
     if disk.before is None:
-        return f"the disk {disk.part} returns to the guest" + f", with {disk.after}" * bool(disk.after)
+        return f"the disk {disk.part} returns to the guest" + (f", with {disk.after}" if disk.after else "")
     return f"the disk {disk.part} changes from {disk.before or 'no file'} to {disk.after or 'no file'}"
 
 
 def _about_part(change: Change) -> str:
     if change.before is None or change.after is None:
         return f"the definition {'gets' if change.before is None else 'loses'} {change.part}"
-    values = f" from {change.before} to {change.after}" * bool(change.before and change.before != change.after)
+    values = f" from {change.before} to {change.after}" if change.before and change.before != change.after else ""
     return f"the definition changes {change.part}{values}"
 
 
@@ -319,13 +319,15 @@ def of_guest(manifest: Manifest, present: Present, asked: Collection[str], besid
             steps.append(Step(item.named, Action.KEEP, Reason.UNCHANGED, path))
         elif is_free and not is_foreign:
             steps.append(_in_place(item.named, path, present.missing))
-            warnings += [f"other guests use {item.named} too, and get that content"] * (path in present.foreign)
+            if path in present.foreign:
+                warnings.append(f"other guests use {item.named} too, and get that content")
         elif path in present.fixed:
             steps.append(Step(item.named, Action.KEEP, reason, path))
         else:
             steps.append(_copy(item, beside(path, count), reason))
         count += steps[-1].action is not Action.KEEP
-    warnings += [SAVED] * bool(present.definition and present.definition.is_saved)
+    if present.definition and present.definition.is_saved:
+        warnings.append(SAVED)
     return Plan(
         manifest.name, tuple(steps), lacks=() if asked else tuple(manifest.lacks), keeps_definition=bool(asked),
         carried=tuple(sorted(choice.carried)), dropped=tuple(sorted(choice.dropped)), warnings=tuple(warnings),
@@ -341,7 +343,7 @@ def of_second_guest(manifest: Manifest, places: Mapping[str, str]) -> Plan:
 
 
 def _label(element: Element) -> str:
-    keys = (attribute(element, "mac", "address"), attribute(element, "target", "dev") * (element.tag == "disk"))
+    keys = (attribute(element, "mac", "address"), attribute(element, "target", "dev") if element.tag == "disk" else "")
     words = (element.tag.rpartition("}")[2], *(element.get(each, "") for each in ("type", "index")), *keys)
     return f"<{' '.join(filter(None, words))}>"
 

@@ -48,14 +48,14 @@ def text_of(rule: Rule) -> str:
 def series_of(rule: Rule, directory: str = "") -> str:
     """Returns the name of the series of `create --keep`. `directory` distinguishes the directories that have had one
     path. The order of the parts of a rule does not matter."""
-    return text_of(dict(sorted(rule.items()))) + f" #{directory}" * bool(directory)
+    return text_of(dict(sorted(rule.items()))) + (f" #{directory}" if directory else "")
 
 
 def period_text(seconds: int) -> str:
     """Returns a period in the unit that suits it: 1 day, 90 minutes, 3.5 hours."""
     units = (("day", 86400), ("hour", 3600), ("minute", 60), ("second", 1))
     unit, length = next(each for each in units if seconds % each[1] == 0 or seconds > 3 * each[1])
-    return f"{seconds / length:.4g} {unit}{'s' * (seconds != length)}"
+    return f"{seconds / length:.4g} {unit}{'' if seconds == length else 's'}"
 
 
 def counted(snapshots: Iterable[Manifest], series: str, until: float) -> list[Manifest]:

@@ -100,7 +100,8 @@ def require_fit(subject: Subject, manifest: Manifest, places: Mapping[str, str])
             if top := _quota_above(place := subject.original(places[item.path]), unit):
                 room = rooms[top, unit] if (top, unit) in rooms else _room_in_quota(top, unit)
                 with suppress(FileNotFoundError):
-                    room += _use(old := place.lstat(), unit) * (old.st_nlink == 1)
+                    if (old := place.lstat()).st_nlink == 1:
+                        room += _use(old, unit)
                 rooms[top, unit] = room - _use(subject.path_of(manifest, item).stat(), unit)
         for (top, unit), room in rooms.items():
             if room < 0:

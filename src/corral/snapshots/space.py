@@ -246,7 +246,8 @@ def holding_of(found: Sequence[Summary], mounts: Mapping[str, str], datastore: s
     by_hand = (replace(it.usage.by_hand, subject=shown(it)) for it in there if it.usage and it.usage.by_hand)
     return Holding(
         sum(size for size, _ in sizes), min((each.counted or now for each in there), default=now), now, len(there),
-        len(there) - len(sizes), shown(largest) * (most >= 1 << 20), min(by_hand, key=lambda it: it.time, default=None),
+        len(there) - len(sizes), shown(largest) if most >= 1 << 20 else "",
+        min(by_hand, key=lambda it: it.time, default=None),
     )  # fmt: skip
 
 

@@ -40,7 +40,7 @@ def covered(descriptor: int, unit: int) -> int:
 def data_in(descriptor: int, first: int, end: int, step: int) -> Iterator[tuple[int, int]]:
     """Yields the offset and the length of the data in a part of a file, at most `step` bytes at a time."""
     for offset, length, has_data in layout(descriptor, first, end):
-        for at in range(offset, offset + length * has_data, step):
+        for at in range(offset, offset + (length if has_data else 0), step):
             yield at, min(step, offset + length - at)
 
 

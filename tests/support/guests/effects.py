@@ -78,7 +78,8 @@ async def checked(answer, data, host):
     if is_look or (error and not has_failed):
         changes = [*effects.changes]
         for (uuid, name), (old, new) in effects.fields.items():
-            changes += [f"{name} of {uuid} stays changed"] * (old != new == getattr(records.get(uuid), name, None))
-        changes += ["a record is written"] * (effects.writes and not isinstance(request, IN_STEPS))
+            if old != new == getattr(records.get(uuid), name, None):
+                changes.append(f"{name} of {uuid} stays changed")
+        changes += ["a record is written"] if effects.writes and not isinstance(request, IN_STEPS) else []
         assert not changes, f"GUEST-10: {request} has the result {error!r}, and {changes[0]}"
     return reply

@@ -333,7 +333,7 @@ async def operate(world, uuid, touched, until):
 async def disturb(world, host, delay):
     await asyncio.sleep(delay)
     fault, seconds = world.rng.choice(world.kinds), world.rng.choice((1, 5, 30, 55, 70, 100, 150))
-    seconds += 60 * (fault in (isolated, switch_reboots))
+    seconds += 60 if fault in (isolated, switch_reboots) else 0
     world.note(f"{fault.__name__} on host {host.node} for {seconds} s")
     world.seen.add(fault)
     with fault(world, host):

@@ -25,13 +25,13 @@ def with_header(path, extensions, name=b""):
     subprocess.run(["qemu-img", "create", "-qfqcow2", "-ocluster_size=8k", path, "64k"], check=True)
     with path.open("r+b") as file:
         header = file.read(int.from_bytes(os.pread(file.fileno(), 4, 100), "big")) + extensions + bytes(8)
-        place = struct.pack(">QI", len(header) * bool(name), len(name))
+        place = struct.pack(">QI", len(header) if name else 0, len(name))
         os.pwrite(file.fileno(), (header[:8] + place + header[20:] + name).ljust(8 << 10, b"\0"), 0)
     return path
 
 
 def io(path, request):
-    options = ["-r"] * request.startswith("read")
+    options = ["-r"] if request.startswith("read") else []
     return not subprocess.run(["qemu-io", *options, "-c", request, path], capture_output=True).returncode
 
 

@@ -175,7 +175,7 @@ class Libvirt:
             domain.live = domain.live.replace(CD, "")
 
     async def command_error(self, xml):
-        return "libvirt reports: no usable hugetlbfs" * (HUGE in xml and not self.host.has_huge_pages)
+        return "libvirt reports: no usable hugetlbfs" if HUGE in xml and not self.host.has_huge_pages else ""
 
     def _execute(self, domain):
         domain.qemu, node = "running", self.host.node
@@ -287,7 +287,7 @@ class Libvirt:
         domain = self._find(uuid)
         had_error, domain.has_io_error = domain.has_io_error, domain.has_io_error and self.world.is_full
         self.changes += 1
-        return "there is no space for its disk vda" * had_error
+        return "there is no space for its disk vda" if had_error else ""
 
     async def start(self, uuid):
         domain = self._find(uuid)
@@ -402,7 +402,7 @@ class Hypervisor:
     async def _call(self, name, *arguments):
         libvirt = self._host.libvirt
         await asyncio.sleep(self._host.world.latency())
-        with effects.watched(f"libvirt gets {name}" * (name not in LOOKS)):
+        with effects.watched(f"libvirt gets {name}" if name not in LOOKS else ""):
             found = await libvirt.process.call(getattr(libvirt, name), *arguments)
         await asyncio.sleep(self._host.world.latency())
         return found
@@ -442,7 +442,8 @@ class Hypervisor:
         await self._call("states")
         lacks_secret = not self._host.has_secret
         return {
-            it.uuid: (["its secret key is missing"] * (SECRET in it.xml and lacks_secret), "") for it in definitions
+            it.uuid: (["its secret key is missing"] if SECRET in it.xml and lacks_secret else [], "")
+            for it in definitions
         }
 
     async def command_error(self, xml):

@@ -152,7 +152,9 @@ class Files:
 
     def plan(self, known, order, unique_id, others, *, runs, **_):
         disks = ((disk, it, f"/{order.to}/{basename(it)}") for disk, it in known.disks.items())
-        return Plan(tuple(MovedFile(a, b, a, b, 0, 1, True, disk * runs) for disk, a, b in disks if a != b), [])
+        return Plan(
+            tuple(MovedFile(a, b, a, b, 0, 1, True, disk if runs else "") for disk, a, b in disks if a != b), []
+        )
 
     def create_empty(self, moving, file, known=None):
         if file.new in self._world.files or self._world.is_full:

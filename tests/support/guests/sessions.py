@@ -32,7 +32,7 @@ def play(site, monkeypatch, seed, steps, released=None):
             data = changed(data, rng.randrange(len(data)), rng.randbytes(9))
             made[(new := cluster.snapshot({"a": data})).uuid] = {"a": data}
             own.append(new)
-        kind = rng.choice(("plain", "plain", "cut", "named", "take over", *["released"] * 3 * bool(released)))
+        kind = rng.choice(("plain", "plain", "cut", "named", "take over", *(["released"] * 3 if released else [])))
         site.limit, error = rng.randrange(1500) if kind == "cut" else None, kind
         if kind in ("named", "take over"):
             with suppress(ClusterError):

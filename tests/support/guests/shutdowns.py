@@ -135,7 +135,7 @@ class OrderlyHost(Host):
     async def _keep_vote(self):
         world = self.world
         record = first_record(dict.fromkeys(world.hosts, 1), SECOND)
-        outage_ends = world.now + OUTAGE_NS / SECOND * (self.node in world.quorum)
+        outage_ends = world.now + (OUTAGE_NS / SECOND if self.node in world.quorum else 0)
         while len(world.hosts) > 2 and world.now < outage_ends:
             voters = frozenset(node for node in world.quorum if world.hosts[node].is_on) - {self.node}
             others = shutdown.Others(frozenset(node for node in voters if world.hosts[node].has_mount), voters)
@@ -345,7 +345,7 @@ async def a_host_that_waits_for_its_own_guest_takes_no_other(world):
 async def tied_guests_and_hot_plugged_disks_come_back(world):
     """One host fails during the shutdown."""
     for uuid, node, tie in (("disk", 1, LOCAL_DISK), ("device", 3, USB), ("free", 1, ""), ("lost", 3, "")):
-        await world.add(uuid, node, 10, devices=LAN + tie, hosts=(node,) * bool(tie))
+        await world.add(uuid, node, 10, devices=LAN + tie, hosts=(node,) if tie else ())
         await world.plug(uuid)
     world.hosts[1].shut_down()
     await asyncio.sleep(5)

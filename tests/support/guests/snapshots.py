@@ -198,7 +198,7 @@ class Subject:
         yield True
         self._require_lock()
         have_gone = world.files.keys().isdisjoint(places)
-        if world.room != BOTH and not (have_gone and world.room in (LEFT, EXCEEDED, REMOVED * (not world.aside))):
+        if world.room != BOTH and not (have_gone and world.room in (LEFT, EXCEEDED, "" if world.aside else REMOVED)):
             raise OSError(errno.ENOSPC, "No space left on device")
 
     def commit(self, _inodes, vacant=()):

@@ -125,7 +125,7 @@ class Host:
         """The datastore isos has only a CD. Its state is None while it is removed."""
         found = [corral.Mount("data", "/data", self.mount, cluster.OPTIONS)]
         state = self.isos and ("failed" if self.isos == "failed" else self.mount)
-        return (*found, *[corral.Mount("isos", "/isos", state, cluster.OPTIONS)] * bool(state))
+        return (*found, *([corral.Mount("isos", "/isos", state, cluster.OPTIONS)] if state else []))
 
     def devices(self):
         return {"/data": str(self.failures)} | ({"/isos": f"cd {self.cd_failures}"} if self.isos else {})
@@ -152,7 +152,9 @@ class Host:
             return
         self._view = view
         nodes = tuple(corral.NodeInfo(node, f"h{node}", "h:1", "up", seen.get(node), 1) for node in world.hosts)
-        members = corral.Members(self.node, world.epoch * is_member, nodes, is_member, is_active, None, None, None)
+        members = corral.Members(
+            self.node, world.epoch if is_member else 0, nodes, is_member, is_active, None, None, None
+        )
         if members != self.members:
             self.members = members
             if self.viewer is not None:
@@ -523,7 +525,7 @@ class World:
         if record is None:
             return
         self.records[uuid] = record
-        runners = [(each.node, "up" * each.is_up) for each in record.runners]
+        runners = [(each.node, "up" if each.is_up else "") for each in record.runners]
         self.note(
             f"host {host.node} records {uuid}: {record.wanted}, home {record.home}, runners {runners}, starter "
             f"{record.starter}, {record.definition.disks.get('vda')} {record.definition.obstacle} {record.reason}"

@@ -292,7 +292,7 @@ def test_the_ledger_sees_each_change_by_the_other_process(tmp_path):
     service, keeper = ledger.Ledger(tmp_path, tmp_path), ledger.Ledger(tmp_path, tmp_path)
     os.utime(tmp_path, (0, 0))
     for since in range(20):
-        assert [each.since for each in keeper.entries().values()] == [since - 1] * bool(since)
+        assert [each.since for each in keeper.entries().values()] == ([since - 1] if since else [])
         service.put(UUID, ledger.Entry("web", "boot", since))
 
 
@@ -366,7 +366,7 @@ def test_a_host_without_the_link_to_a_datastore_is_noticed(tmp_path):
 )
 def test_a_tpm_migrates_only_if_its_lock_is_passed_on(monkeypatch, is_aided, passes_lock, source, versions, words):
     monkeypatch.setattr(tpm, "_can_pass_lock", lambda: passes_lock)
-    monkeypatch.setattr(tpm, "status_of", lambda _: b"<swtpm can_migrate_shared_storage='yes'/>" * is_aided)
+    monkeypatch.setattr(tpm, "status_of", lambda _: b"<swtpm can_migrate_shared_storage='yes'/>" if is_aided else b"")
     found = tpm.obstacle(
         definition.parse(xml_with(f"<tpm><backend type='emulator'>{source}</backend></tpm>")), *versions
     )

@@ -374,4 +374,4 @@ def test_the_automatic_shutdown_of_libvirt_is_found(tmp_path, monkeypatch, line,
     monkeypatch.setattr(qemuconf, "PATH", tmp_path / "qemu.conf")
     assert settings.findings() == ()
     qemuconf.PATH.write_text(f'user = "root"\n{line}\n')
-    assert [line.split("=")[0].strip() in each.text for each in settings.findings()] == [True] * is_found
+    assert [line.split("=")[0].strip() in each.text for each in settings.findings()] == ([True] if is_found else [])

@@ -306,13 +306,13 @@ def test_a_host_names_a_tpm_that_its_qemu_may_not_open(tmp_path, monkeypatch, li
     qemuconf.PATH.write_text(lines)
     assert needs.unmet([parse(xml_with(""))], ()) == {UUID: []}
     guest = parse(xml_with("<tpm><backend type='emulator' persistent_state='yes'/></tpm>"))
-    assert needs.unmet([guest], ()) == {UUID: [needs.CLOSED_TPM] * is_closed}
+    assert needs.unmet([guest], ()) == {UUID: [needs.CLOSED_TPM] if is_closed else []}
 
 
 def test_the_trials_of_500_guests_take_turns_and_notice_a_change_of_the_host():
     async def attempt(xml):
         calls.append(xml)
-        return "no huge pages" * (xml in failing)
+        return "no huge pages" if xml in failing else ""
 
     async def idle(seconds):
         calls.clear()

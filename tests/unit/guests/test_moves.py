@@ -100,7 +100,7 @@ def test_a_move_treats_each_file_by_its_role_and_names_all_that_it_leaves(mounts
     expected = {
         "new/excluded": "snapshot='no'", "old/gone": "eject", "/host/cd": "on no datastore", "old/log": "virsh edit",
         "old/table": "does not know", "old/own.snapshots": "another tool", "old/cd": "no protected guest uses",
-    } | dict.fromkeys(["old/cd", "old/common"] * runs, "only while the guest is off")  # fmt: skip
+    } | dict.fromkeys(["old/cd", "old/common"] if runs else [], "only while the guest is off")  # fmt: skip
     assert len(left) == len(expected), left
     for name, words in expected.items():
         assert any(name in line and words in line for line in left), (name, left)

@@ -22,7 +22,9 @@ def test_unprotect_waits_until_the_source_of_a_migration_has_removed_its_copy(
 
     async def ask(node, request, *_):
         asked.append((node, type(request)))
-        return verbs.Reply(xml="<domain/>" * (node == 1 and asked.count((1, verbs.Find)) < 3), knows_autostart=True)
+        return verbs.Reply(
+            xml="<domain/>" if node == 1 and asked.count((1, verbs.Find)) < 3 else "", knows_autostart=True
+        )
 
     hosts = Host(1, "", 1, has_records=has_records), Host(2, "", 1, has_records=True, is_away=True)
     seen = Overview({it.node: HostStatus(it, 1, ()) for it in hosts}, [GuestStatus("g", "stopped", 2)], [])

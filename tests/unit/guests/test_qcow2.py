@@ -33,7 +33,7 @@ def test_qemu_is_content_with_each_change_of_a_header(tmp_path, options):
     run("qemu-img", "create", "-qfqcow2", f"-o{options}", "-b", base, "-Fraw", top)
     run("qemu-io", "-c", f"write -c -P 1 0 {'1M' if '2M' in options else '64k'}", top)
     run("qemu-img", "snapshot", "-c", "monday", top)
-    for name in ("first", "second") * ("0.10" not in options):
+    for name in ("first", "second") if "0.10" not in options else ():
         run("qemu-img", "bitmap", "--add", top, name)
     run("qemu-io", "-c", "write -P 2 68k 4k", top)
     shutil.copy(top, model)

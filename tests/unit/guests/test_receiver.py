@@ -259,7 +259,7 @@ def reads(monkeypatch):
 
     def read(image, ranges, read=content.Image.read):
         data = read(image, ranges)
-        found.extend([len(data)] * str(image.path).startswith("/proc/"))
+        found.extend([len(data)] if str(image.path).startswith("/proc/") else [])
         return data
 
     found = []
@@ -634,7 +634,7 @@ def test_a_session_removes_only_abandoned_transfers(site, monkeypatch):
     for days, has_false_clock, is_locked in ((6, False, False), (8, True, False), (8, False, True), (8, False, False)):
         assert listed(site, "--json")["incoming"], "REPL-2"
         with monkeypatch.context() as patch, (site.target / other.subject.key / "lock").open("ab") as lock:
-            shift_clock(patch, 24 * days * (not has_false_clock))
+            shift_clock(patch, 0 if has_false_clock else 24 * days)
             if has_false_clock:
                 patch.setattr(sender, "time", SimpleNamespace(time=lambda days=days: time.time() + 24 * HOUR * days))
             fcntl.flock(lock, fcntl.LOCK_EX if is_locked else fcntl.LOCK_UN)

@@ -109,7 +109,7 @@ def cluster(summary=None, services=(), guests=(), silent=(), options="lost=kill"
             **host,
         }
         status = KeptStatus(NAME, pack(HostStatus(Host(node, "", 1, 1, **fields), 7, guests)), node in services)
-        statuses = (status,) * (node in {*services, *silent})
+        statuses = (status,) if node in {*services, *silent} else ()
         return state_of(node, condition={"statuses": statuses, "mounts": (replace(MOUNT, options=options),)})
 
     snapshot = snapshot_of({node: state(node) for node in (1, 2, 3)})

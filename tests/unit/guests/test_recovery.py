@@ -45,7 +45,7 @@ def recover(tmp_path, monkeypatch):
         files = {"data/a/top": image.read_bytes(), "data/base": b"base" * 999, "data/vars": b"vars"}
         files[f"{str(tmp_path)[1:]}/swtpm/{UUID}/tpm2/state"] = b"tpm"
         known = definitions.parse(DOMAIN.format(device=device, top=top))
-        site.snapshot(files, known, {"data/a/top": "data/base" * is_chained})
+        site.snapshot(files, known, {"data/a/top": "data/base" if is_chained else ""})
         site.sender().send()
         meanwhile(point := site.points()[-1])
         return Recovery(point, Order(to or tmp_path / f"new{name}", name, **order), print).run()
@@ -116,7 +116,7 @@ def test_an_image_of_a_directory_is_judged_by_its_content(tmp_path, monkeypatch,
     if kind == "text":
         image.write_text('# a comment\nversion=1\nRW 8 FLAT "/outside" 0\n')
     else:
-        backing = ("-u", "-b", "/outside", "-F", "raw") * (kind != "vmdk")
+        backing = ("-u", "-b", "/outside", "-F", "raw") if kind != "vmdk" else ()
         subprocess.run(["qemu-img", "create", "-q", "-f", kind, *backing, image, "64k"], check=True)
     site.snapshot({"disk.img": image.read_bytes(), "100.conf": b"# version=1\n"})
     site.sender().send()

@@ -74,7 +74,7 @@ def test_each_point_equals_its_snapshot_whatever_is_interrupted(site, seed):
         if rng.random() < 0.1:
             files = {f"moved/{path}": data for path, data in files.items()}
         made[site.snapshot(files).uuid] = dict(files)
-        for old in site.subject.listing().snapshots[:-1] * (rng.random() < 0.3):
+        for old in site.subject.listing().snapshots[:-1] if rng.random() < 0.3 else []:
             site.subject.delete(old.id)
         site.limit = rng.choice((None, rng.randrange(2000), rng.randrange(300_000)))
         try:
@@ -460,7 +460,8 @@ def test_long_transfers_take_turns_and_each_result_is_recorded(monkeypatch):
     names = "long1", "long2", "hung", "short", "bad"
     guests = {it: Guest(Definition(it, it, "", 0, {}), 1, **fields) for it in names}
     service = Mock(change=change, records=Mock(guests=guests), me=Mock(node=1), local=Mock(working=dict))
-    service.machine.clock, service.targets_of = time.monotonic, lambda guest: guest.targets * (service.me.node == 1)
+    service.machine.clock = time.monotonic
+    service.targets_of = lambda guest: guest.targets if service.me.node == 1 else ()
     asyncio.run(run())
     assert (guests["long1"].replicas, guests["short"].replicas) == ((), (Replica("b", 5, read_at=3),))
     assert "the status 3" in guests["bad"].replicas[0].error

@@ -47,7 +47,7 @@ class Site:
         return f"<disk type='file' {attributes}><driver type='raw'/>{file}{more}</disk>"
 
     def cd(self, name):
-        medium = f"<source file='/isos/{name}'/>" * bool(name)
+        medium = f"<source file='/isos/{name}'/>" if name else ""
         return f"<disk type='file' device='cdrom'>{medium}<target dev='hdc' bus='ide'/><readonly/></disk>"
 
     def guest(self, *devices, memory=1024):
@@ -260,7 +260,7 @@ def proposal(*, serving=(1, 2), having=(), force=False):
     async def ask(node, request, *_):
         if isinstance(request, verbs.Preview):
             return verbs.Reply(["web"], plan=restore_plan.Plan("monday", ()))
-        return verbs.Reply(["web"] * (isinstance(request, verbs.Identify) and node in having))
+        return verbs.Reply(["web"] if isinstance(request, verbs.Identify) and node in having else [])
 
     members = SimpleNamespace(me=1, nodes=[SimpleNamespace(id=each, name="") for each in (1, 2)])
     operations = Operations(None, None, members, print)

@@ -55,7 +55,7 @@ class RandomGuest:
             devices.append(f"<tpm>{backend}</tpm>")
         for tag in rng.sample(("kernel", "initrd", "nvram"), rng.randint(0, 2)):
             boot += f"<{tag}>{self.single()}</{tag}>"
-        self.xml = xml_with("".join(devices) + "<hostdev/>" * (rng.random() < 0.2), boot)
+        self.xml = xml_with("".join(devices) + ("<hostdev/>" if rng.random() < 0.2 else ""), boot)
 
     def path(self, place=None):
         return self.top / (place or self.rng.choice(["data"] * 5 + ["more", "host"])) / f"f{next(self.numbers)}x"
@@ -174,14 +174,14 @@ def test_an_image_loses_its_bitmaps_without_its_key_and_a_raw_disk_stays_as_it_i
     """The image has the old kind of encryption, because the key of LUKS takes seconds."""
 
     def run(program, *words):
-        options = f"driver=qcow2,file.filename={image}" + ",encrypt.key-secret=key" * is_encrypted
+        options = f"driver=qcow2,file.filename={image}" + (",encrypt.key-secret=key" if is_encrypted else "")
         *first, last = words
         return subprocess.check_output(
             [program, *first, secret, "--image-opts", options, *last], stderr=subprocess.DEVNULL
         )
 
     image, secret = tmp_path / "image", "--object=secret,id=key,data=1"
-    encryption = ["-oencrypt.format=aes,encrypt.key-secret=key"] * is_encrypted
+    encryption = ["-oencrypt.format=aes,encrypt.key-secret=key"] if is_encrypted else []
     subprocess.run(["qemu-img", "create", "-qfqcow2", secret, *encryption, image, "1M"], check=True)
     run("qemu-img", "bitmap", "--add", ["monday"])
     run("qemu-io", "-c", "write -P 7 0 4k", [])

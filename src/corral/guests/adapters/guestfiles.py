@@ -61,7 +61,7 @@ def _names_of(given: str) -> tuple[str, str]:
         if not os.path.islink(path):
             break
         path = os.path.join(os.path.dirname(path), os.readlink(path))
-    return path, given * (path != given)
+    return path, given if path != given else ""
 
 
 def _trusted_path(path: str) -> str:

@@ -140,7 +140,7 @@ def _suspect() -> str:
     """Returns a clause about the security module that may deny something to the hook, or ""."""
     if _content(SELINUX) == "1":
         return "; SELinux is enforcing, and `ausearch -m avc -ts recent` shows its denials"
-    return "; AppArmor is on, and `journalctl -k -g DENIED` shows its denials" * (_content(APPARMOR) == "Y")
+    return "; AppArmor is on, and `journalctl -k -g DENIED` shows its denials" if _content(APPARMOR) == "Y" else ""
 
 
 def _stamp() -> object:
@@ -194,7 +194,7 @@ class HookWatch:
             cause = " ".join(error.rpartition(") unexpected ")[2].split())[-ERROR_MAX:]
             self._problem = f"libvirt cannot run the hook of corral ({cause}){_suspect()}"
         elif is_ours:
-            self._problem = error.partition(REFUSED)[2].strip() + _suspect() * ("Permission denied" in error)
+            self._problem = error.partition(REFUSED)[2].strip() + (_suspect() if "Permission denied" in error else "")
         elif error:
             self._problem = f"libvirt reports: {error}".strip()
         else:

@@ -418,7 +418,7 @@ class Hypervisor:
             if self._copy_of(domain) != seen:
                 raise ClusterError("it has just been changed")
             xml = domain.XMLDesc()
-            flags |= KEEP_TPM * ("<tpm" in xml and "persistent_state='yes'" not in xml)
+            flags |= KEEP_TPM if "<tpm" in xml and "persistent_state='yes'" not in xml else 0
             flags |= libvirt.VIR_DOMAIN_UNDEFINE_SNAPSHOTS_METADATA | libvirt.VIR_DOMAIN_UNDEFINE_CHECKPOINTS_METADATA
             domain.undefineFlags(flags)
 
@@ -431,7 +431,7 @@ class Hypervisor:
             domain = connection.lookupByUUIDString(uuid)
             known = {each.getName() for each in domain.listAllSnapshots()}
             for name in (each for each in wanted.snapshots if each not in known):
-                flags = libvirt.VIR_DOMAIN_SNAPSHOT_CREATE_CURRENT * (name == wanted.current)
+                flags = libvirt.VIR_DOMAIN_SNAPSHOT_CREATE_CURRENT if name == wanted.current else 0
                 domain.snapshotCreateXML(wanted.snapshots[name], flags | libvirt.VIR_DOMAIN_SNAPSHOT_CREATE_REDEFINE)
             known = {each.getName() for each in domain.listAllCheckpoints()}
             for name in (each for each in wanted.checkpoints if each not in known):
@@ -459,7 +459,7 @@ class Hypervisor:
             for medium, drive in editing.optional_media(xml).items():
                 if medium.format == "volume" or medium in missing:
                     domain.updateDeviceFlags(drive, libvirt.VIR_DOMAIN_AFFECT_CONFIG)
-            domain.createWithFlags(libvirt.VIR_DOMAIN_START_FORCE_BOOT * from_disk)
+            domain.createWithFlags(libvirt.VIR_DOMAIN_START_FORCE_BOOT if from_disk else 0)
 
     @_to_resume
     def retry_io(self, uuid: str) -> str:

@@ -65,7 +65,7 @@ class Migrations:
         ignores the first, takes the guest for running after the second, and then waits for a STOP without a limit."""
         libvirt, parameters = self._libvirt, dict[str, object]()
         flags = libvirt.VIR_MIGRATE_LIVE | libvirt.VIR_MIGRATE_PEER2PEER | libvirt.VIR_MIGRATE_PERSIST_DEST
-        flags |= libvirt.VIR_MIGRATE_AUTO_CONVERGE | libvirt.VIR_MIGRATE_TUNNELLED * (not self._is_direct)
+        flags |= libvirt.VIR_MIGRATE_AUTO_CONVERGE | (0 if self._is_direct else libvirt.VIR_MIGRATE_TUNNELLED)
         flags |= libvirt.VIR_MIGRATE_UNSAFE  # The disks are on datastores, but libvirt may not know these as shared.
         if self._is_direct:
             parameters[libvirt.VIR_MIGRATE_PARAM_URI] = f"tcp://{target.address}"

@@ -59,7 +59,7 @@ class Mirrors:
         """Begins to copy a disk without its backing files into the empty new image."""
         libvirt = self._libvirt
         flags = libvirt.VIR_DOMAIN_BLOCK_COPY_REUSE_EXT | libvirt.VIR_DOMAIN_BLOCK_COPY_TRANSIENT_JOB
-        flags |= libvirt.VIR_DOMAIN_BLOCK_COPY_SHALLOW * bool(file.backing)
+        flags |= libvirt.VIR_DOMAIN_BLOCK_COPY_SHALLOW if file.backing else 0
         with self._hypervisor.domain(self._uuid) as domain:
             live = domain.XMLDesc()  # The stored definition may differ.
             if copies_on_read(live, file.disk) and not _moves_filter(domain):

@@ -110,7 +110,7 @@ class MoveFiles:
                 status, new_name = self._status(source.path), os.path.join(top_name, below)
                 moved[source.path] = MovedFile(
                     source.path, f"{top}/{below}", name, new_name, status.st_ino, 512 * status.st_blocks,
-                    source.is_written, disk * runs, backing,
+                    source.is_written, disk if runs else "", backing,
                 )  # fmt: skip
             return moved[source.path].new_name
 
@@ -354,7 +354,7 @@ class MoveFiles:
         """Returns sentences about the first files of a datastore, and about its snapshots."""
         top = self._subject.mountpoint(datastore)
         lines = [f"{sendable(path)} is left" for path in islice(_files_below(str(top)), NAMED_MAX + 1)]
-        lines[NAMED_MAX:] = [f"further files are left in {top}"] * (len(lines) > NAMED_MAX)
+        lines[NAMED_MAX:] = [f"further files are left in {top}"] if len(lines) > NAMED_MAX else []
         if count := len(matching(top / SNAPSHOTS, "*/*@*")):
             lines.append(f"snapshots that need this datastore are left: {count}; see `corral snapshot list`")
         return lines or [f"no file is left on the datastore {datastore}"]

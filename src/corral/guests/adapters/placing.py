@@ -81,7 +81,8 @@ class Placing:
         for element in root.iterfind("devices/tpm/backend/source[@path]"):
             element.set("path", new_state(element.attrib["path"]))
         for floppy in root.iterfind("devices/disk[@device='floppy']"):
-            identity.remove(floppy, *["source"] * (floppy.find("readonly") is None))  # Both guests could write it.
+            if floppy.find("readonly") is None:  # Both guests could write it.
+                identity.remove(floppy, "source")
         identity.renew(root, name, uuid)
         new = history.rewind(definitions.parse(tostring(root, "unicode")), uuid)
         for each in (each for each in inventory.references(new.xml) if each in inventory.references(old.xml)):
@@ -125,8 +126,9 @@ class Placing:
             except FileNotFoundError:
                 missing.add(path)
             else:
-                if (it := items.get(path)) and (status.st_size, status.st_mtime_ns) == (it.size, it.mtime_ns):
-                    unchanged.update([path] * (not it.is_written))
+                it = items.get(path)
+                if it and not it.is_written and (status.st_size, status.st_mtime_ns) == (it.size, it.mtime_ns):
+                    unchanged.add(path)
         states = [key for each in tpm_states(old) if (key := self._item_path(each))]
         fixed = {path for path in items if any(hook.is_below(path, each) for each in states)}
         written = {each.path for each in present if each.is_written}
@@ -158,6 +160,5 @@ class Placing:
             element.text = known.name
         is_same = not moved and known.name == old.name
         new = definitions.parse(old.xml if is_same and not has_other_drives else tostring(root, "unicode"))
-        return history.rewind(
-            replace(new, snapshots=old.snapshots * is_same, backups=old.backups, backing=times), restore_id
-        )
+        new = replace(new, snapshots=old.snapshots if is_same else b"", backups=old.backups, backing=times)
+        return history.rewind(new, restore_id)

@@ -16,7 +16,7 @@ def _directory_of(pool: str) -> str:
     for place in POOLS:
         with suppress(OSError, ClusterError):
             for found in root_of((place / f"{pool}.xml").read_text("utf-8", "replace")).iter("pool"):
-                return found.findtext("target/path", "") * (found.get("type") in ("dir", "fs", "netfs"))
+                return found.findtext("target/path", "") if found.get("type") in ("dir", "fs", "netfs") else ""
     return ""
 
 

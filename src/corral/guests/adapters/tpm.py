@@ -59,7 +59,7 @@ def obstacle(live: Definition, libvirt_version: int, qemu_version: int) -> str:
             f"its TPM needs swtpm 0.8 or later, or else a bind mount on {TPM_STATE} that is not in shared_filesystems; "
             "restart libvirt after a change of that setting"
         )
-    return "its TPM needs QEMU 7.2 or later" * (qemu_version < STARTS_TPM_LATE)
+    return "its TPM needs QEMU 7.2 or later" if qemu_version < STARTS_TPM_LATE else ""
 
 
 def release_lock(live: Definition) -> None:

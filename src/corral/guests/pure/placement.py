@@ -46,7 +46,7 @@ class Placement:
             cannot_start = guest.name in self._faults[node, CANNOT_START]
             cannot_receive = bool(guest.runners) and guest.name in self._faults[node, CANNOT_RECEIVE]
             attempts = guest.attempts.count(node)
-            failed_starts = attempts * (guest.end is End.FAILED) + WARNING_WEIGHT * cannot_start
+            failed_starts = (attempts if guest.end is End.FAILED else 0) + WARNING_WEIGHT * cannot_start
             return (
                 failed_starts, cannot_receive, self._groups[guest.apart, node], attempts,
                 node != guest.returns_to, node != guest.home, -self._room[node], node,
@@ -76,5 +76,5 @@ class Placement:
             return f"no host with its datastores has {needs.memory >> 20} MiB of memory left"
         if any(map(guest.may_use, self._hosts)):
             return f"no host that takes guests has all of its datastores: {', '.join(needs.datastores)}"
-        allowed = f", and it may run only on {', '.join(map(label, guest.hosts))}" * bool(guest.hosts)
+        allowed = f", and it may run only on {', '.join(map(label, guest.hosts))}" if guest.hosts else ""
         return f"no other host takes it now{allowed}"

@@ -68,7 +68,7 @@ def admitted(guest: Guest, runner: Runner, start: Start, given: Definition, labe
     definition = guest.definition
     is_other = given.disks != definition.disks
     if guest.home != runner.node and (is_other or guest.obstacle or start is not Start.BY_SERVICE):  # GUEST-4
-        there = f"on {label(guest.home)}, or " * bool(guest.home)
+        there = f"on {label(guest.home)}, or " if guest.home else ""
         raise ClusterError(f"its definition here may be outdated; start it {there}with `corral guest start`")
     # GUEST-4. A start by hand may follow a deliberate stop that is not recorded yet.
     if is_behind(given, definition) and not (start is Start.BY_HAND and guest.runners):
@@ -114,7 +114,7 @@ def with_home(guest: Guest, node: int) -> Guest:
     if node == guest.home:
         return guest
     definition = replace(lacking_snapshots(guest).definition, stored_digest="")
-    returns_to = guest.returns_to * (guest.returns_to != node)
+    returns_to = guest.returns_to if guest.returns_to != node else 0
     return replace(guest, home=node, definition=definition, returns_to=returns_to, destination=0)
 
 

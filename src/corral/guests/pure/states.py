@@ -56,7 +56,7 @@ def _explanation(state: State, seconds: float) -> str:
     if state in LASTING:
         return LASTING[state]
     if state in PASSING:
-        return f"libvirt has held it for {PASSING[state]} for more than {PASSING_S} s" * (seconds > PASSING_S)
+        return f"libvirt has held it for {PASSING[state]} for more than {PASSING_S} s" if seconds > PASSING_S else ""
     is_explained = state[0] == RUNNING or state in (BY_USER, IO_ERROR)  # The service asks libvirt for the I/O error.
     return "" if is_explained else UNKNOWN.format(*state)
 

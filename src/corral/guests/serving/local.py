@@ -229,7 +229,7 @@ class LocalHost:
     def lack_of(self, datastore: str) -> str:
         """Returns the reason why protected guests cannot use a datastore here, or ""."""
         if datastore not in self.mounts:
-            others = f", but only of {', '.join(sorted(self.mounts))}" * bool(self.mounts)
+            others = f", but only of {', '.join(sorted(self.mounts))}" if self.mounts else ""
             return f"it has no working mount of the datastore {datastore}{others}"
         return "" if datastore in self.usable_datastores else NO_OPTIONS.format(datastore, self._grace_max)
 

@@ -72,7 +72,7 @@ class Mover:
         deadline, errors = service.machine.clock() + seconds, dict[int, str]()
         with self._migrating(guest.uuid):
             await service.wait_turn(guest.uuid, Activity.MIGRATION, min(seconds, THAW_S))  # It would arrive paused.
-            returns_to = self._origin(guest) if returns else node * (node == guest.returns_to)
+            returns_to = self._origin(guest) if returns else (node if node == guest.returns_to else 0)
             target = await self._prepare(guest, node, returns_to)
             while error := await self._send(guest, target, deadline - service.machine.clock()):
                 errors[target.node] = f"the migration to {service.label(target.node)} has failed: {error}"
@@ -158,7 +158,7 @@ class Mover:
                 return replace(changed(guest), destination=min(able, key=doubtful.__contains__))
             cause = ". ".join(errors.values()) or placement.lack_for(guest, service.label)
             if host := hosts.get(node):
-                cause = host.problem or "it is in maintenance" * host.is_away or cause
+                cause = host.problem or ("it is in maintenance" if host.is_away else cause)
             elif node:
                 cause = "it runs no service corral-guests"
             error = Failed if errors else ClusterError

@@ -90,7 +90,7 @@ async def _hand_back(service: Service, guest: Guest) -> list[str]:
     if known.snapshots and (is_new or known.lacks_snapshots or guest.home != me):
         lines += await recorder.leave_snapshots(guest)
     if not guest.autostart:
-        return lines + ["its autostart is off"] * (is_new or not domains[guest.uuid].autostart)
+        return lines + (["its autostart is off"] if is_new or not domains[guest.uuid].autostart else [])
     # An autostart would skip the checks that keep a guest from starting twice, or from an outdated image.
     is_doubtful = guest.home not in (0, me) or guest.runners or guest.restoring or not guest.may_use(me)
     if warnings or (not is_active and (is_doubtful or known.stored_disks is not None)):
@@ -107,6 +107,6 @@ def _remarks(service: Service, guest: Guest) -> list[str]:
         lines.append("its restore has not ended, so disks may be missing or differ in age; see `corral snapshot list`")
     lines += [f"it may still run on {service.label(each.node)}" for each in guest.runners_beside(me)]
     former = {each.source for each in guest.restarts} | {guest.home}
-    former -= {0, me, *service.peers.hosts, guest.home * _stays_away(service, guest)}
+    former -= {0, me, *service.peers.hosts, guest.home if _stays_away(service, guest) else 0}
     lines += [f"{service.label(node)} may still have a definition of it; {REMOVE_COPY}" for node in sorted(former)]
     return lines

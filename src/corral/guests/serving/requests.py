@@ -261,7 +261,7 @@ class Requests:
         if guest.schedule is None:
             return Reply([f"the guest {guest.name} has no schedule", *ended])
         every, rule = retention.period_text(guest.schedule.every), retention.text_of(guest.schedule.keep)
-        limit = f", at {guest.schedule.bandwidth / (1 << 20):,.2f} MiB/s at most" * bool(guest.schedule.bandwidth)
+        limit = f", at {guest.schedule.bandwidth / (1 << 20):,.2f} MiB/s at most" if guest.schedule.bandwidth else ""
         first = f"the guest {guest.name} gets a snapshot every {every} while it runs, and keeps {rule}"
         if rules.is_spared(guest, self._service.machine.time_of_day()):
             first += f"; for a day after its restore, none is deleted until {rules.SPARED_MAX} have expired"

@@ -328,7 +328,7 @@ class GuestRestores:
 
 
 def _previewed(prepared: Prepared, replaced: Guest | None) -> Reply:
-    warnings = ["an earlier restore has not ended, so this plan may change"] * bool(replaced and replaced.restoring)
+    warnings = ["an earlier restore has not ended, so this plan may change"] if replaced and replaced.restoring else []
     return Reply([prepared.definition.name], plan=replace(prepared.plan, warnings=(*prepared.plan.warnings, *warnings)))
 
 

@@ -177,7 +177,7 @@ class Service:
 
     def _error_of_records(self) -> str:
         is_stuck = self._store_since is not None and self.machine.clock() > self._store_since + STUCK_S
-        return self._error or f"its mount of {self.datastore} does not answer" * is_stuck
+        return self._error or (f"its mount of {self.datastore} does not answer" if is_stuck else "")
 
     def _host(self, error: str) -> Host:
         now, node, local = self.machine.clock(), self._members.me, self.local
@@ -198,7 +198,7 @@ class Service:
         return ClusterState(self._members.me, self.records, self.peers.hosts) if self._has_records else None
 
     def runner(self, since: float) -> Runner:
-        ends_after = self.local.promise.ends_after * self._is_watching
+        ends_after = self.local.promise.ends_after if self._is_watching else 0
         return Runner(self._members.me, self.machine.boot, self._incarnation, since, ends_after, self._is_watching)
 
     def guest_changed(self, uuid: str, end: End | None) -> None:

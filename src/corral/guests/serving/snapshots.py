@@ -168,7 +168,7 @@ class GuestSnapshots:
 
         def noted(now: Guest) -> Guest:
             made, is_unchanged = (int(draft.time), draft.name), now == guest and not guest.runners
-            return replace(now, snapshots=(*now.snapshots, made)[-SHOWN:], captured_at=made[0] * is_unchanged)
+            return replace(now, snapshots=(*now.snapshots, made)[-SHOWN:], captured_at=made[0] if is_unchanged else 0)
 
         with suppress(ClusterError, OSError):  # The snapshot exists in any case.
             await self._service.change(guest.uuid, noted)
@@ -203,7 +203,8 @@ class GuestSnapshots:
                 except ClusterError as error:
                     reason = f"{error}; the guest may stay frozen or paused meanwhile, which `corral health` reports"
                     self._chores.report(PAUSED, uuid, f"{STANDS}: {error}")
-        return "frozen" if was_frozen else "crash", [f"the snapshot does not count as frozen: {reason}"] * bool(reason)
+        remarks = [f"the snapshot does not count as frozen: {reason}"] if reason else []
+        return "frozen" if was_frozen else "crash", remarks
 
     async def _release(self, uuid: str) -> None:
         """Resumes and thaws a guest for which that has failed, or whose snapshot has ended with the service."""

@@ -74,7 +74,7 @@ def summary(subject: Path) -> tuple[int, str]:
         with suppress(FileNotFoundError):
             if marker in unhealed or abs(now - marker.lstat().st_mtime) < DAMAGE_S:
                 return read_at, DAMAGED
-    return read_at, UNREAD * bool(checked and abs(now - (read_at or checked.since)) > UNREAD_S)
+    return read_at, UNREAD if checked and abs(now - (read_at or checked.since)) > UNREAD_S else ""
 
 
 def is_doubted(last: Point) -> bool:

@@ -176,7 +176,8 @@ def without_preallocation(descriptor: int) -> Iterator[None]:
     def set_size(size: int) -> None:
         with suppress(OSError):
             flags, *others, _ = XATTR.unpack(fcntl.ioctl(descriptor, GET_XATTR, bytes(XATTR.size)))
-            fcntl.ioctl(descriptor, SET_XATTR, XATTR.pack(flags & ~COWEXTSIZE | COWEXTSIZE * bool(size), *others, size))
+            flags = flags & ~COWEXTSIZE | (COWEXTSIZE if size else 0)
+            fcntl.ioctl(descriptor, SET_XATTR, XATTR.pack(flags, *others, size))
 
     set_size(BLOCK)
     try:

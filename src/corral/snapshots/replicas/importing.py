@@ -97,7 +97,7 @@ class Import:
     def _explained(self, error: ClusterError | OSError) -> str:
         text = f"{error}; take another point" if isinstance(error, Damaged) else str(error)
         if room.lacks_space(error):
-            step = ", or give up the present content with --discard" * (not self._plan.discards)
+            step = "" if self._plan.discards else ", or give up the present content with --discard"
             text = f"there is no room for the data of the point: {error}. Free space{step}"
         if restore_notes.is_mixed(self._subject):
             return f"{text}. Its files may be empty or have different ages, so repeat the restore"
@@ -280,7 +280,7 @@ def _can_be_emptied(descriptor: int) -> bool:
 
 def _free(space: os.statvfs_result, *, with_reserve: bool) -> int:
     reserve = int(min(RESERVE * space.f_blocks * space.f_frsize, RESERVE_MAX))
-    return space.f_bavail * space.f_frsize - reserve * with_reserve
+    return space.f_bavail * space.f_frsize - (reserve if with_reserve else 0)
 
 
 def _clone(source: int, target: Path) -> bool:

@@ -30,7 +30,7 @@ def run(order: Sending) -> Replica:
     try:
         reason = sender.send().replica(order.target).error
     except Stopped:
-        reason = HEALING * sender.is_healing
+        reason = HEALING if sender.is_healing else ""
     except (ClusterError, OSError) as error:
         reason = sendable(str(error))
     for remark in sender.sent.remarks:

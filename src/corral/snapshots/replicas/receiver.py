@@ -58,7 +58,7 @@ def serve(directory: Path, link: Link) -> bool:
         with _subject(directory, hello := link.expect(Hello), tell := content.seldom(working)) as subject:
             _serve_request(subject, link, tell, hello)
     except (ClusterError, OSError) as error:
-        advice = f"; check the free space and the permissions of {directory}" * isinstance(error, OSError)
+        advice = f"; check the free space and the permissions of {directory}" if isinstance(error, OSError) else ""
         with suppress(ClusterError, OSError):
             link.write(frame(Failed(sendable(f"{error}{advice}"), isinstance(error, WrongBase))))
         return False
@@ -99,9 +99,9 @@ def _prune(subject: Path, known: list[points.Point], hello: Hello, *, is_intact:
     try:
         points.prune(subject, known, min(now := time.time(), hello.time), is_intact=is_intact)
     except (ClusterError, OSError) as error:
-        advice = f"; check {subject}, and remove {points.EXPIRED!r} there as root" * isinstance(error, OSError)
+        advice = f"; check {subject}, and remove {points.EXPIRED!r} there as root" if isinstance(error, OSError) else ""
         return sendable(f"{points.UNPRUNED}: {error}{advice}")
-    return SKEW * (abs(now - hello.time) > SKEW_S)
+    return SKEW if abs(now - hello.time) > SKEW_S else ""
 
 
 def _tidy(subject: Path, hello: Hello) -> str:
@@ -202,7 +202,7 @@ def _receive(
     for kind in doubts:
         (subject / kind).unlink()
     is_newest = points.newest([*known, points.Point(made)]).path == made
-    return Done(sendable(str(made)), [COPIES] * incoming.has_copied, is_newest)
+    return Done(sendable(str(made)), [COPIES] if incoming.has_copied else [], is_newest)
 
 
 def _receive_file(link: Link, incoming: Incoming, item: Item) -> None:

@@ -151,7 +151,8 @@ class Recovery:
         }
         top = os.path.commonpath([os.path.dirname(each) for each in places.keys() - of_tpm.keys()] or [""])
         places.update({path: of_tpm.get(path) or to / PurePath(path).relative_to(top) for path in places})
-        self._directories.extend([new_state] * any(each.is_relative_to(new_state) for each in places.values()))
+        if any(each.is_relative_to(new_state) for each in places.values()):
+            self._directories.append(new_state)
         names = {name: str(places[it.path]) for it in items if it.path not in of_tpm for name in (it.named, it.link)}
         names.pop("", None)
         for disk in root.iterfind("devices/disk/source[@file]/.."):

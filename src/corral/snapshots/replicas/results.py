@@ -63,7 +63,7 @@ class Replica(msgspec.Struct, frozen=True):
         """Returns the doubt at this time of day. The receiver reports its doubts only during a transfer, so this also
         finds a replica that has not been read because the transfers have stopped."""
         is_unread = bool(self.read_at) and now - self.read_at > UNREAD_S + self.every
-        return (self.doubt or UNREAD * is_unread) if self.time else ""
+        return (self.doubt or (UNREAD if is_unread else "")) if self.time else ""
 
     def after(self, result: Replica) -> Replica:
         """Returns this replica with the result of a transfer. A failure keeps all that is known of the last point."""

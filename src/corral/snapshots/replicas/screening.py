@@ -115,7 +115,8 @@ def _objections_to(node: Node, own: Collection[str]) -> Iterator[str]:
         if place in VALUES and not re.fullmatch(VALUES[place], value):
             yield f"<{element.tag}> with the {place.partition('@')[2]} {value}"
         elif OWN.fullmatch(place):
-            yield from [f"the file {value}"] * (value not in ("", *own))
+            if value not in ("", *own):
+                yield f"the file {value}"
         elif value and ("/" in value or PATHS.fullmatch(place)) and not re.fullmatch(harmless, value):
             yield f"the path {value}"
 

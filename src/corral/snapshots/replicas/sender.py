@@ -227,14 +227,14 @@ class Sender:
         sent.partial = templates.warning(whole := templates.at_target(self._subject, manifest, self._last_sent))
         if manifest == wanted:
             self._remark(*whole.remarks)
-            sent.warn(HIDDEN * (not name and not done.is_newest), sent.partial)
+            sent.warn(HIDDEN if not name and not done.is_newest else "", sent.partial)
         return manifest == wanted
 
     def _last_sent(self, manifest: Manifest) -> str:
         """Returns the UUID of the snapshot in the last point of a template, or "" if that point is damaged. A template
         is sent only once, so its clones have its point checked here. Without the lock, there is no check."""
         with suppress(ClusterError), self._session(manifest) as (_, state):
-            return state.last * state.is_intact
+            return state.last if state.is_intact else ""
         with self._session(manifest, locks=False) as (_, state):
             return state.last
 
@@ -259,7 +259,8 @@ class Sender:
             for done, is_compared in stack.enter_context(closing(steps)):
                 if self.should_stop and done < new.size:
                     raise Stopped("the transfer was stopped")
-                self._remark(*[f"{item.path} had no usable base, so all its data was compared"] * is_compared)
+                if is_compared:
+                    self._remark(f"{item.path} had no usable base, so all its data was compared")
                 self._tell(f"{PurePath(item.path).name}: {done / new.size:.0%}, {link.traffic >> 20:,} MiB sent")
 
     def verify(self, name: str = "") -> str:

@@ -44,7 +44,7 @@ def at_target(subject: Subject, manifest: Manifest, last_sent: Callable[[Manifes
 
 def warning(manifest: Manifest) -> str:
     """Returns the warning of a transfer for a result of `at_target`, or "" if a guest could run from its point."""
-    advice = "; send the directory of that file to this target too" * (manifest.definition is None)
+    advice = "; send the directory of that file to this target too" if manifest.definition is None else ""
     return (reason := manifest.why_no_guest_runs) and f"no guest could run from this point, because {reason}{advice}"
 
 
