@@ -222,15 +222,6 @@ class Volume:
         """Returns whether removed files are about to give their blocks back."""
         return bool(self.freeing) or self.world.now() < self.freed_elsewhere_by
 
-    async def wait_for_space(self) -> bool:
-        """Waits briefly for these files, for a caller that keeps its glocks. Returns whether another node may have
-        freed one meanwhile."""
-        await self.wait_freed(SECOND)
-        if self.world.now() >= self.freed_elsewhere_by:
-            return False
-        await self.world.sleep_until(self.freed_elsewhere_by)
-        return True
-
     async def wait_freed(self, limit_ns: int) -> None:
         """Waits until the inodes that are being freed in the background now are free, at most until the limit: the
         caller may hold a lock for which another node waits in the same way."""

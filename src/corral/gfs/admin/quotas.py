@@ -3,9 +3,10 @@
 GFS-65  When a command has returned, its change is durable, and no mount admits a step under the state before it.
 """
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from errno import EINVAL, ENOENT, ENOTDIR, EOVERFLOW, EROFS, ESTALE
+from functools import partial
 from typing import Final, final
 
 from corral.api.gfs import ROOT, FilesystemUsage
@@ -32,6 +33,7 @@ from corral.gfs.disk import format as fmt
 from corral.gfs.locking.features import QUOTAS
 from corral.gfs.locking.glock import EX, QUOTA, SH
 from corral.gfs.ops.renames import Renames
+from corral.gfs.space.shortage import with_room
 from corral.gfs.space.superblocks import FeatureSwitch, Superblocks
 
 DEPTH_MAX: Final = 64  # A report has no path for a directory that lies deeper.
@@ -74,6 +76,11 @@ class QuotaCommands:
             finally:
                 self._table.drop(EX)
 
+    async def _run(self, attempt: Callable[[], Awaitable[None]]) -> None:
+        """Runs a command, and commits it. If the table has lacked a block, the next attempt continues the work."""
+        await with_room(self._volume, attempt)
+        await self._volume.journal.commit()
+
     async def _has_quotas(self) -> bool:
         self._volume.refuse()
         await self._volume.learn_size()
@@ -98,9 +105,11 @@ class QuotaCommands:
             if not on:
                 return
             await self._set_feature()
+        await self._run(partial(self._switch_once, on=on))
+
+    async def _switch_once(self, *, on: bool) -> None:
         async with self._alone():
             await (self._turn_on() if on else self._turn_off())
-        await self._volume.journal.commit()
 
     async def _set_feature(self) -> None:
         with await self._volume.changes.enter():
@@ -133,16 +142,18 @@ class QuotaCommands:
             raise OSError(EINVAL, "no limit of a user applies to root; give a directory a limit instead")
         await self._require_on()
         blocks = None if limit_bytes is None else -(-limit_bytes // fmt.BLOCK)
+        await self._run(partial(self._set_once, kind, id, blocks, limit_files))
+
+    async def _set_once(self, kind: Kind, id: int, blocks: int | None, files: int | None) -> None:
         if kind == "directory":
             async with self._alone():
                 await self._walks.complete()
-                await self._set_directory(id, blocks, limit_files)
+                await self._set_directory(id, blocks, files)
                 await self._walks.complete()
         else:
             async with self._changing() as head:
                 _require_on(head)
-                await self._change_limits(_key(kind, id), blocks, limit_files)
-        await self._volume.journal.commit()
+                await self._change_limits(_key(kind, id), blocks, files)
 
     async def _require_on(self) -> None:
         self._refuse_read_only()
@@ -184,9 +195,12 @@ class QuotaCommands:
             await self.set_limits(kind, id, 0, 0)
             return
         await self._require_on()
+        await self._run(partial(self._clear_directory, id))
+
+    async def _clear_directory(self, ino: int) -> None:
         async with self._alone():
             await self._walks.complete()
-            number, formal, quota = await self._own_quota(id)
+            number, formal, quota = await self._own_quota(ino)
             async with self._changing() as head:
                 _require_on(head)
                 if quota:
@@ -198,7 +212,6 @@ class QuotaCommands:
                     self._table.save(record)
                     self._table.save_head()
             await self._walks.complete()
-        await self._volume.journal.commit()
 
     async def _own_quota(self, ino: int) -> tuple[int, int, int]:
         """Returns the block and the formal number of a directory, and the quota whose top it is, or 0."""

@@ -60,9 +60,13 @@ class Deletions:
     def _has_work(self) -> bool:
         return bool(self._files) or self.has_releases() or self.has_promises()
 
-    def _hurry_here(self) -> None:
-        """Speeds up all work of this mount that frees space, for a write on this node or on another one."""
+    def hurry_own(self) -> None:
+        """Ends the rests of the present deletions of this mount."""
         self.is_hurried = bool(self._files)
+
+    def _hurry_here(self) -> None:
+        """Speeds up all work of this mount that frees space, for an operation on this node or on another one."""
+        self.hurry_own()
         self.hurry_releases()
         self.hurry_promises()
         self.show()  # A waiting append may have done the work of a release.

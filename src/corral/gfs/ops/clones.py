@@ -34,6 +34,7 @@ from corral.gfs.ops.sharing import STEPS
 from corral.gfs.space.allocation import HeldGroups
 from corral.gfs.space.creation import Creation
 from corral.gfs.space.families import done
+from corral.gfs.space.shortage import with_room
 from corral.gfs.space.superblocks import FeatureSwitch, Superblocks
 
 CALL_HOLDS: Final = 32  # One call of `prepare_whole` holds the files so often.
@@ -95,7 +96,7 @@ class Clones:
     async def clone_whole(self, source: int, target: int, *, kill_suidgid: bool) -> int:
         reader, writer = self.open_whole(source, target)
         share = partial(self._share_whole, reader.inode, writer, kill_suidgid)
-        size, shown = await self._content.promises.cloning([reader.inode], share)
+        size, shown = await with_room(self._volume, lambda: self._content.promises.cloning([reader.inode], share))
         if shown is not None:
             await shown
         await self._sync_as_opened(writer)
@@ -248,7 +249,10 @@ class Clones:
     # --- a whole file, beside a writer -------------------------------------------------------------------------------
 
     async def prepare_whole(self, source: int, target: int) -> bool:
-        reader, writer = self.open_whole(source, target)
+        return await with_room(self._volume, partial(self.prepare_once, *self.open_whole(source, target)))
+
+    async def prepare_once(self, reader: OpenHandle, writer: OpenHandle) -> bool:
+        """Does `prepare_whole`, but does not wait for space."""
         if not reader.inode.write_opens:  # Each step would take the file from a writer on another node.
             return True
         await self._content.releases.release(reader.inode)  # Otherwise the first hold would stop the guest for that.
@@ -339,7 +343,7 @@ class Clones:
             self._share_range, reader.inode, source_offset, writer.inode, target_offset, length, kill_suidgid
         )
         place = min(source_offset, SIZE_MAX), min(length, SIZE_MAX)
-        shared = await self._content.promises.cloning([reader.inode], share, *place)
+        shared = await with_room(self._volume, lambda: self._content.promises.cloning([reader.inode], share, *place))
         await self._sync_as_opened(writer)
         return shared
 

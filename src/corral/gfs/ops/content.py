@@ -33,8 +33,8 @@ from corral.gfs.ops.reading import Reading, is_awaited
 from corral.gfs.ops.releases import Releases
 from corral.gfs.ops.sharing import Sharing
 from corral.gfs.ops.thin import Thin
-from corral.gfs.space.allocation import NO_ROOM, Allocation
-from corral.gfs.space.shortage import Shortage
+from corral.gfs.space.allocation import Allocation
+from corral.gfs.space.shortage import NO_ROOM, Shortage
 from corral.gfs.space.superblocks import Superblocks
 from corral.gfs.volume import Volume
 

@@ -28,8 +28,8 @@ from corral.gfs.ops.content import S_ISUID, SIZE_MAX, Content
 from corral.gfs.ops.copies import UNIT, Copies, Copy
 from corral.gfs.ops.handles import OpenHandle
 from corral.gfs.ops.reading import cut_to, read_runs
-from corral.gfs.space.allocation import NO_ROOM
 from corral.gfs.space.quota.errors import DirectoryFull
+from corral.gfs.space.shortage import NO_ROOM
 
 TRIES: Final = 4  # After so many attempts at one piece, a write goes through the cache.
 

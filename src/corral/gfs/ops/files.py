@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable
 from errno import EEXIST, EFBIG, EINVAL, EISDIR, EOPNOTSUPP, ESTALE
+from functools import partial
 from typing import Final, final
 
 from corral.api.dlm import EX as DLM_EX
@@ -130,10 +131,10 @@ class FileOperations:
 
     async def create(self, parent: int, name: bytes, mode: int, flags: int, caller: Caller) -> tuple[Entry, Opened]:
         names = self.names
+        make = partial(names.make, parent, name, S_IFREG | mode & 0o7777, caller, opened=True)
         for _ in range(CREATE_TRIES):
             try:
-                with await self.volume.changes.enter():
-                    inode = await names.make(parent, name, S_IFREG | mode & 0o7777, caller, opened=True)
+                inode = await with_room(self.volume, make)
             except FileExistsError as exists:
                 if flags & O_EXCL or await self._expect_retry(parent, name, caller.pid):
                     raise exists
@@ -142,8 +143,7 @@ class FileOperations:
         raise OSError(EEXIST, "file exists")
 
     async def tmpfile(self, parent: int, mode: int, flags: int, caller: Caller) -> tuple[Entry, Opened]:
-        with await self.volume.changes.enter():
-            inode = await self.names.make_unnamed(parent, S_IFREG | mode & 0o7777, caller)
+        inode = await with_room(self.volume, partial(self.names.make_unnamed, parent, S_IFREG | mode & 0o7777, caller))
         entry = self.names.entry(inode)
         entry.entry_valid_ns = FOREVER  # The overlayfs of Linux 6.1 keeps this entry, and no lookup can renew it.
         # A program gets such a file only by O_TMPFILE. overlayfs makes its copies inside the kernel, without that flag.
@@ -241,13 +241,16 @@ class FileOperations:
         if not all(each is None or 0 <= each <= ID_MAX for each in (changes.uid, changes.gid)):
             raise OSError(EINVAL, "an owner or group is a number from 0 to 4294967295")
         inode = self._inode_of(ino, handle)
-        if changes.size is not None:
-            return await with_room(self.volume, lambda: self._truncate(inode, changes, caller), paged=True)
-        with await self.volume.changes.enter(inode.number):
-            return await self._setattr(inode, changes, caller)
+        if changes.size is None and changes.uid is None and changes.gid is None:  # These changes need no space.
+            with await self.volume.changes.enter(inode.number):
+                return await self._setattr(inode, changes, caller)
+        paged = changes.size is not None
+        return await with_room(self.volume, partial(self._setattr_once, inode, changes, caller, paged), paged=paged)
 
-    async def _truncate(self, inode: Inode, changes: Changes, caller: Caller) -> tuple[Attributes, int]:
-        with await self.volume.changes.enter(inode.number, paged=True, urgent=is_awaited(inode)):
+    async def _setattr_once(
+        self, inode: Inode, changes: Changes, caller: Caller, paged: bool
+    ) -> tuple[Attributes, int]:
+        with await self.volume.changes.enter(inode.number, paged=paged, urgent=paged and is_awaited(inode)):
             return await self._setattr(inode, changes, caller)
 
     async def _setattr(self, inode: Inode, changes: Changes, caller: Caller) -> tuple[Attributes, int]:
@@ -333,9 +336,7 @@ class FileOperations:
             raise OSError(EINVAL, "impossible range")
         found, end = self.handles.get(handle), offset + length
         try:
-            await with_room(
-                self.volume, lambda: self._fallocate(found.inode, offset, end, kind, keep_size), paged=False
-            )
+            await with_room(self.volume, partial(self._fallocate, found.inode, offset, end, kind, keep_size))
         except DirectoryFull as error:
             if kind == FALLOC_ZERO_RANGE and found.flags & O_DIRECT:  # QEMU begins a new cluster of qcow2 in this way.
                 raise error.as_full_disk() from None

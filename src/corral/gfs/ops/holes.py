@@ -21,7 +21,8 @@ from corral.gfs.locking.glock import EX
 from corral.gfs.ops.content import Content
 from corral.gfs.ops.protection import refuse_protected
 from corral.gfs.ops.thin import UNIT
-from corral.gfs.space.allocation import NO_ROOM, HeldGroups
+from corral.gfs.space.allocation import HeldGroups
+from corral.gfs.space.shortage import NO_ROOM
 
 STEP_EXTENTS: Final = 128  # extents and holes that one hold of the glock passes
 

@@ -12,6 +12,7 @@ from errno import (
     EPERM,
     ESTALE,
 )
+from functools import partial
 from typing import Any, Final, final
 
 from corral.api.gfs import ROOT, Caller, Entry
@@ -32,6 +33,7 @@ from corral.gfs.ops.protection import refuse_immutable, refuse_protected
 from corral.gfs.ops.references import References
 from corral.gfs.space.allocation import HeldGroups
 from corral.gfs.space.creation import Creation, NewFile
+from corral.gfs.space.shortage import with_room
 from corral.gfs.space.xattrstore import load_xattrs
 
 LINK_MAX: Final = (1 << 32) - 2
@@ -413,61 +415,64 @@ class Names:
         target: bytes = b"",
         opened: bool = False,
     ) -> Inode:
-        """Creates an inode with a name. With `opened` it counts as open before any other operation can find it. The
-        caller has passed the gate."""
+        """Creates an inode with a name. With `opened` it counts as open before any other operation can find it. This
+        is one attempt of `with_room`."""
         check_name(name)
         volume = self.volume
-        await volume.throttle()
-        new = NewFile(await self.creation.new_formal(), mode, caller, rdev, target)
-        inode, directory = await self.hold_directory(parent, EX)
-        try:
-            hashed = name_hash(name)
-            if await self.find_in(directory, name, hashed) is not None:
-                raise OSError(EEXIST, "file exists")
-            _refuse_new_name(inode)
-            if mode & S_IFMT == S_IFDIR and inode.nlink >= LINK_MAX:
-                raise OSError(EMLINK, "too many links")
-            await self.creation.hold_block(new, inode, await self.growth(directory, name, hashed))
-            try:  # Nothing waits here: one step, one transaction.
-                directory.add(new.space, name, hashed, new.formal, new.glock.number, mode >> 12)
-                made = self.creation.enter(new, inode)
-                made.opens = int(opened)
-                if mode & S_IFMT == S_IFDIR:
-                    inode.nlink += 1
-                self.directory_changed(inode, directory)
-            finally:
-                self.creation.done(new)
-            volume.inodes.name(made, (parent, name))
-            if volume.options.commits_for(caller):
-                await volume.hold(made, SH)
-                try:
-                    await volume.journal.commit()
-                finally:
-                    volume.drop(made, SH)
-            return made
-        finally:
-            volume.drop(inode, EX)
-
-    async def make_unnamed(self, parent: int, mode: int, caller: Caller) -> Inode:
-        """Creates an open file for O_TMPFILE. It is freed like a removed file, unless `link` names it."""
-        volume = self.volume
-        await volume.throttle()
-        new = NewFile(await self.creation.new_formal(), mode, caller, 0, b"")
-        inode, _ = await self.hold_directory(parent, EX)
-        try:
-            _refuse_new_name(inode)
-            await self.creation.hold_block(new, inode, 0)
+        with await volume.changes.enter():
+            await volume.throttle()
+            new = NewFile(await self.creation.new_formal(), mode, caller, rdev, target)
+            inode, directory = await self.hold_directory(parent, EX)
             try:
-                made = self.creation.enter(new, inode)
-                made.opens = 1
-                made.flags |= fmt.LINKABLE
-                self.count_removed_name(made, new.space)
-                self.references.lingering.add(made, here=True)
+                hashed = name_hash(name)
+                if await self.find_in(directory, name, hashed) is not None:
+                    raise OSError(EEXIST, "file exists")
+                _refuse_new_name(inode)
+                if mode & S_IFMT == S_IFDIR and inode.nlink >= LINK_MAX:
+                    raise OSError(EMLINK, "too many links")
+                await self.creation.hold_block(new, inode, await self.growth(directory, name, hashed))
+                try:  # Nothing waits here: one step, one transaction.
+                    directory.add(new.space, name, hashed, new.formal, new.glock.number, mode >> 12)
+                    made = self.creation.enter(new, inode)
+                    made.opens = int(opened)
+                    if mode & S_IFMT == S_IFDIR:
+                        inode.nlink += 1
+                    self.directory_changed(inode, directory)
+                finally:
+                    self.creation.done(new)
+                volume.inodes.name(made, (parent, name))
+                if volume.options.commits_for(caller):
+                    await volume.hold(made, SH)
+                    try:
+                        await volume.journal.commit()
+                    finally:
+                        volume.drop(made, SH)
                 return made
             finally:
-                self.creation.done(new)
-        finally:
-            volume.drop(inode, EX)
+                volume.drop(inode, EX)
+
+    async def make_unnamed(self, parent: int, mode: int, caller: Caller) -> Inode:
+        """Creates an open file for O_TMPFILE. It is freed like a removed file, unless `link` names it. This is one
+        attempt of `with_room`."""
+        volume = self.volume
+        with await volume.changes.enter():
+            await volume.throttle()
+            new = NewFile(await self.creation.new_formal(), mode, caller, 0, b"")
+            inode, _ = await self.hold_directory(parent, EX)
+            try:
+                _refuse_new_name(inode)
+                await self.creation.hold_block(new, inode, 0)
+                try:
+                    made = self.creation.enter(new, inode)
+                    made.opens = 1
+                    made.flags |= fmt.LINKABLE
+                    self.count_removed_name(made, new.space)
+                    self.references.lingering.add(made, here=True)
+                    return made
+                finally:
+                    self.creation.done(new)
+            finally:
+                volume.drop(inode, EX)
 
     def directory_changed(self, inode: Inode, directory: Directory) -> None:
         """Brings the directory's inode up to date, in the step that has changed its entries."""
@@ -485,20 +490,21 @@ class Names:
             mode |= S_IFREG
         if mode & S_IFMT not in KINDS or mode >> 16 or not 0 <= rdev < 1 << 32:
             raise OSError(EINVAL, "no such kind of file or device")
-        with await self.volume.changes.enter():
-            return self.entry(await self.make(parent, name, mode, caller, rdev=rdev))
+        return self.entry(await with_room(self.volume, partial(self.make, parent, name, mode, caller, rdev=rdev)))
 
     async def mkdir(self, parent: int, name: bytes, mode: int, caller: Caller) -> Entry:
-        with await self.volume.changes.enter():
-            return self.entry(await self.make(parent, name, S_IFDIR | mode & 0o7777, caller))
+        make = partial(self.make, parent, name, S_IFDIR | mode & 0o7777, caller)
+        return self.entry(await with_room(self.volume, make))
 
     async def symlink(self, parent: int, name: bytes, target: bytes, caller: Caller) -> Entry:
         if not target:
             raise OSError(ENOENT, "an empty link target")
-        with await self.volume.changes.enter():
-            if len(target) > fmt.TARGET_MAX or (len(target) > fmt.PAYLOAD and not await self.creation.xattrs.turn_on()):
-                raise OSError(ENAMETOOLONG, "link target too long")
-            return self.entry(await self.make(parent, name, S_IFLNK | 0o777, caller, target=target))
+        if len(target) > fmt.PAYLOAD:
+            with await self.volume.changes.enter():
+                if len(target) > fmt.TARGET_MAX or not await self.creation.xattrs.turn_on():
+                    raise OSError(ENAMETOOLONG, "link target too long")
+        make = partial(self.make, parent, name, S_IFLNK | 0o777, caller, target=target)
+        return self.entry(await with_room(self.volume, make))
 
     async def readlink(self, ino: int) -> bytes:
         inode = self.volume.inodes.known(ino)
@@ -512,6 +518,9 @@ class Names:
             self.volume.drop(inode, SH)
 
     async def link(self, ino: int, parent: int, name: bytes, caller: Caller) -> Entry:
+        return await with_room(self.volume, partial(self._link_once, ino, parent, name, caller))
+
+    async def _link_once(self, ino: int, parent: int, name: bytes, caller: Caller) -> Entry:
         with await self.volume.changes.enter():
             return await self._add_name(ino, parent, name, caller)
 

@@ -114,12 +114,13 @@ class References:
 
     async def end(self, inode: Inode) -> None:
         """An inode has lost its last name. If other nodes may use it, it is freed in the background, so that the
-        program that removed it does not wait for the lock manager."""
+        program that removed it does not wait for the lock manager. A failure is only counted, because the name is gone,
+        and a rename must not be repeated."""
         volume = self.volume
         if inode.in_use():
             self.lingering.add(inode, here=True)
         elif inode.never_shared or volume.locks.table.local:
-            await self.reclaim(inode)
+            await self.reclaim_quietly(inode.number, inode.formal)
         else:
             self.reclaim_soon(inode.number, inode.formal)
         if self._due:
@@ -151,8 +152,7 @@ class References:
         self.begin_reclaims()
 
     async def reclaim_quietly(self, number: int, formal: int) -> None:
-        """Calls `reclaim` for a task in the background. A failure is counted; the next recovery finds the inode
-        again."""
+        """Calls `reclaim`, and counts a failure. The next recovery finds the inode again."""
         counts = self.volume.counts
         try:
             await self.reclaim(self.volume.inodes.inode(number, formal))

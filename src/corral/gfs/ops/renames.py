@@ -14,6 +14,7 @@ Invariants:
 
 from contextlib import suppress
 from errno import EEXIST, EINVAL, ENOENT, ENOTDIR, ENOTEMPTY
+from functools import partial
 from typing import Final, final
 
 from corral.api.gfs import RENAME_EXCHANGE, RENAME_NOREPLACE, RENAME_WHITEOUT, Caller
@@ -27,6 +28,7 @@ from corral.gfs.ops.protection import refuse_change, refuse_protected
 from corral.gfs.space.allocation import HeldGroups
 from corral.gfs.space.creation import NewFile
 from corral.gfs.space.quota.admission import quota_in
+from corral.gfs.space.shortage import with_room
 
 
 @final
@@ -61,28 +63,28 @@ class Renames:
     async def rename(
         self, parent: int, name: bytes, new_parent: int, new_name: bytes, flags: int, caller: Caller
     ) -> None:
-        with await self.volume.changes.enter():
-            await self._move_name(parent, name, new_parent, new_name, flags, caller)
-
-    async def _move_name(
-        self, parent: int, name: bytes, new_parent: int, new_name: bytes, flags: int, caller: Caller
-    ) -> None:
         check_name(name)
         check_name(new_name)
         if flags & ~(RENAME_NOREPLACE | RENAME_WHITEOUT) and flags != RENAME_EXCHANGE:
             raise OSError(EINVAL, "rename flags not supported")
+        await with_room(self.volume, partial(self._move_name, parent, name, new_parent, new_name, flags, caller))
+
+    async def _move_name(
+        self, parent: int, name: bytes, new_parent: int, new_name: bytes, flags: int, caller: Caller
+    ) -> None:
         volume = self.volume
-        await volume.throttle()
-        source = volume.inodes.known(parent)
-        target = source if new_parent == parent else volume.inodes.known(new_parent)
-        move = Move(source, name, target, new_name, flags)
-        move.by_root, move.commits = not caller.uid, volume.options.commits_for(caller)
-        if flags & RENAME_WHITEOUT:
-            move.whiteout = NewFile(await self.names.creation.new_formal(), S_IFCHR, caller, 0, b"")
-        if source is target:
-            await self._rename_locked(move, [source], set(), set(), files_only=False)
-        elif not await self._rename_between(move, SH):
-            await self._rename_between(move, EX)
+        with await volume.changes.enter():
+            await volume.throttle()
+            source = volume.inodes.known(parent)
+            target = source if new_parent == parent else volume.inodes.known(new_parent)
+            move = Move(source, name, target, new_name, flags)
+            move.by_root, move.commits = not caller.uid, volume.options.commits_for(caller)
+            if flags & RENAME_WHITEOUT:
+                move.whiteout = NewFile(await self.names.creation.new_formal(), S_IFCHR, caller, 0, b"")
+            if source is target:
+                await self._rename_locked(move, [source], set(), set(), files_only=False)
+            elif not await self._rename_between(move, SH):
+                await self._rename_between(move, EX)
 
     async def _rename_between(self, move: Move, state: int) -> bool:
         """Renames with the rename glock in `state`. Returns False, with nothing changed or held, if that needs EX."""
@@ -225,7 +227,7 @@ class Renames:
             return move.whiteout.space
         if victim:
             return await self.allocation.space_of([victim], None, intents)
-        return await self.allocation.space(growth, move.target.number, move.target, intents, waits=True)
+        return await self.allocation.space(growth, move.target.number, move.target, intents)
 
     def _drop_space(self, move: Move, space: HeldGroups) -> None:
         if move.whiteout is not None:

@@ -20,7 +20,7 @@ from corral.gfs.disk.format import BLOCK
 from corral.gfs.locking.glock import EX, SH
 from corral.gfs.ops.content import ZERO_STEP, Content
 from corral.gfs.ops.protection import refuse_immutable
-from corral.gfs.space.allocation import NO_ROOM
+from corral.gfs.space.shortage import NO_ROOM
 from corral.gfs.space.totals import SPARE
 
 STEP_RUNS: Final = 64  # unwritten runs that one hold of the glock allocates

@@ -16,8 +16,9 @@ from corral.gfs.disk.format import BLOCK
 from corral.gfs.disk.meta import BlockSource
 from corral.gfs.locking.features import UNWRITTEN
 from corral.gfs.ops.freeing import Freeing
-from corral.gfs.space.allocation import NO_ROOM, Allocation, HeldGroups
+from corral.gfs.space.allocation import Allocation, HeldGroups
 from corral.gfs.space.noblocks import NoBlocks
+from corral.gfs.space.shortage import NO_ROOM
 from corral.gfs.space.superblocks import FeatureSwitch, Superblocks
 
 UNIT: Final = 256  # blocks: holes are filled in aligned units of 1 MiB

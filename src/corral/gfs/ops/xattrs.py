@@ -4,6 +4,7 @@ GFS-59  The kernel keeps no ACL of a file whose glock another node has got for a
 """
 
 from errno import E2BIG, EACCES, EEXIST, EINVAL, ENODATA, EOPNOTSUPP, EPERM, ERANGE
+from functools import partial
 from typing import Final, final
 
 from corral.api.gfs import XATTR_CREATE, XATTR_REPLACE, Caller, Changes
@@ -16,6 +17,7 @@ from corral.gfs.locking.glock import EX, IO, SH
 from corral.gfs.ops.glimpses import Glimpses
 from corral.gfs.ops.protection import check_owner, refuse_protected
 from corral.gfs.space.allocation import Allocation
+from corral.gfs.space.shortage import with_room
 from corral.gfs.space.superblocks import FeatureSwitch
 from corral.gfs.space.xattrstore import load_xattrs, store_xattrs
 
@@ -94,18 +96,19 @@ class Xattrs:
             raise OSError(EINVAL, "the flags are XATTR_CREATE and XATTR_REPLACE")
         if len(value) > VALUE_MAX:
             raise OSError(E2BIG, f"an extended attribute has at most {VALUE_MAX} bytes")
+        change = partial(self._change, ino, caller, name)
         if name not in ACLS:
-            await self._change(ino, caller, name, value, flags)
+            await with_room(self._volume, partial(change, value, flags))
         elif acl.is_empty(value):
             await self.remove(ino, name, caller)
         else:
             acl.check(value)
             if name == acl.DEFAULT:
-                await self._change(ino, caller, name, value)
+                await with_room(self._volume, partial(change, value))
             else:
                 # `cp -p` sets a minimal list for each file. That must not switch the feature on.
                 stored = None if acl.is_minimal(value) else value
-                await self._change(ino, caller, name, stored, 0, acl.mode_of(value), kill_sgid)
+                await with_room(self._volume, partial(change, stored, 0, acl.mode_of(value), kill_sgid))
 
     async def remove(self, ino: int, name: bytes, caller: Caller) -> None:
         _check_name(name)

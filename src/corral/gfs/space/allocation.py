@@ -28,11 +28,10 @@ from corral.gfs.space.fullgroups import FullGroups
 from corral.gfs.space.quota.admission import NO_INTENTS, Admission
 from corral.gfs.space.quota.table import Table
 from corral.gfs.space.quota.tickets import Intent, Ticket
-from corral.gfs.space.shortage import hurry_briefly
+from corral.gfs.space.shortage import TooLarge
 from corral.gfs.space.totals import SPARE, Totals
 from corral.gfs.volume import Volume
 
-NO_ROOM: Final = (ENOSPC, EDQUOT)  # A step that needs blocks fails with one of these errors.
 RUN_TRIES: Final = 8  # groups that one search for a long run examines
 MARGIN_SHARE: Final = 64  # A long run of data leaves one in so many blocks of a small group free at first.
 LONG: Final = 64  # blocks
@@ -191,18 +190,17 @@ class Allocation:
         return True
 
     async def space(
-        self, need: int, goal: int, inode: Inode | None, intents: list[Intent] = NO_INTENTS, *, waits: bool = False,
+        self, need: int, goal: int, inode: Inode | None, intents: list[Intent] = NO_INTENTS, *,
         writer: Inode | None = None,
     ) -> HeldGroups:  # fmt: skip
         """Holds a group with `need` free blocks, near block `goal` if there are any. `inode`: the file that gets the
         blocks. `intents`: what else the step does to quotas. Raises ENOSPC if there is no such group, and the errors of
-        `Admission.admit`. `waits` is for an operation that shortage.py does not repeat: it waits briefly for
-        deletions and escrows. `writer`: the file whose write needs the blocks, if they are not charged to it."""
+        `Admission.admit`. `writer`: the file whose write needs the blocks, if they are not charged to it."""
         ticket = await self.quotas.admit(inode, need, intents) if self.volume.has_quotas else None
         try:
             if _may_draw(writer or inode):
                 return (await self._space_or_escrow(need, goal, inode)).under(ticket)
-            return (await self._space(need, goal, inode, waits)).under(ticket)
+            return (await self._space(need, goal, inode)).under(ticket)
         except BaseException:
             _cancel(ticket)
             raise
@@ -210,7 +208,7 @@ class Allocation:
     async def _space_or_escrow(self, need: int, goal: int, inode: Inode | None) -> HeldGroups:
         """Finds the blocks for the write-back of promised or lent pages (GFS-195)."""
         try:
-            return await self._space(need, goal, inode, False)
+            return await self._space(need, goal, inode)
         except OSError as error:
             if error.errno != ENOSPC:
                 raise
@@ -223,7 +221,7 @@ class Allocation:
 
     async def dig(self, need: int, goal: int, inode: Inode | None) -> HeldGroups:
         """Holds a group with `need` free blocks, which may be those of its floor. No quota applies."""
-        space = await self._space(need, goal, inode, False, digs=True)
+        space = await self._space(need, goal, inode, digs=True)
         space.floor = 0
         return space
 
@@ -254,14 +252,12 @@ class Allocation:
             return None
         return HeldGroups(volume, self, [rgrp], inode)
 
-    async def _space(
-        self, need: int, goal: int, inode: Inode | None, waits: bool = True, *, digs: bool = False
-    ) -> HeldGroups:
+    async def _space(self, need: int, goal: int, inode: Inode | None, *, digs: bool = False) -> HeldGroups:
         volume = self.volume
         journal = volume.journal
         if need > journal.step_max:
-            raise OSError(ENOSPC, "the directory cannot grow: its table is too large for journals of this size")
-        asked, need = need, need if digs else need + self.totals.floor
+            raise TooLarge(ENOSPC, "the directory cannot grow: its table is too large for journals of this size")
+        need += 0 if digs else self.totals.floor
         for attempt in range(2):
             durable = journal.durable  # A later commit may free blocks in a group that the search has passed.
             if not volume.knows_size:
@@ -282,23 +278,18 @@ class Allocation:
                     return HeldGroups(volume, self, [rgrp], inode)
                 volume.locks.drop(rgrp.glock, EX)
             if attempt == 0:
-                if waits and await volume.wait_for_space():
-                    await journal.commit()
-                    continue
                 if not journal.running.when_durable and durable == journal.running.number - 1:
                     break
                 volume.counts["commits_forced"] += 1
                 await journal.commit()  # makes the blocks available that were freed a moment ago
-        if waits and await hurry_briefly(volume):
-            return await self._space(asked, goal, inode, False)
         damaged = next((rgrp.damaged for rgrp in volume.rgrps.used.values() if rgrp.damaged), "")
         if damaged:
             raise OSError(EIO, f"no space left in the sound part of the filesystem: {damaged}")
         raise OSError(ENOSPC, "no space left in the filesystem")
 
     async def space_for_shared(self, nodes: int, shared: int, goal: int, inode: Inode) -> HeldGroups:
-        """Does what `space` does with `waits`, for a step that also gives the file `shared` blocks of another one. They
-        count for its quotas, but need no group."""
+        """Does what `space` does, for a step that also gives the file `shared` blocks of another one. They count for
+        its quotas, but need no group."""
         ticket = await self.quotas.admit(inode, nodes + shared, NO_INTENTS) if self.volume.has_quotas else None
         try:
             return (await (self._space(nodes, goal, inode) if nodes else self._space_of([], inode))).under(ticket)
@@ -435,7 +426,7 @@ class Allocation:
             if nodes and not number and _may_draw(inode):
                 return (await self._space_or_escrow(nodes, inode.number, inode)).under(ticket)
             if nodes:
-                return (await self._space_with(nodes, inode.number, inode, number, False)).under(ticket)
+                return (await self._space_with(nodes, inode.number, inode, number)).under(ticket)
             return (await self._space_of([number] if number else [], inode)).under(ticket)
         except BaseException:
             _cancel(ticket)
@@ -468,17 +459,17 @@ class Allocation:
         return HeldGroups(volume, self, rgrps, inode)
 
     async def space_with(self, need: int, goal: int, inode: Inode, number: int, intents: list[Intent]) -> HeldGroups:
-        """Holds a group as `space` does with `waits`, and also the group of block `number`, unless that is 0."""
+        """Holds a group as `space` does, and also the group of block `number`, unless that is 0."""
         ticket = await self.quotas.admit(inode, need, intents) if self.volume.has_quotas else None
         try:
-            return (await self._space_with(need, goal, inode, number, True)).under(ticket)
+            return (await self._space_with(need, goal, inode, number)).under(ticket)
         except BaseException:
             _cancel(ticket)
             raise
 
-    async def _space_with(self, need: int, goal: int, inode: Inode, number: int, waits: bool) -> HeldGroups:
+    async def _space_with(self, need: int, goal: int, inode: Inode, number: int) -> HeldGroups:
         while True:
-            space = await self._space(need, goal, inode, waits)
+            space = await self._space(need, goal, inode)
             rgrp = space.rgrp
             if not number or rgrp.contains(number):
                 return space

@@ -159,7 +159,7 @@ class Families:
         formal = await creation.new_formal()
         glock = await self._hold_glock(formal)
         try:
-            space = await self.allocation.space(1, inode.number, None, waits=True)
+            space = await self.allocation.space(1, inode.number, None)
         except BaseException:
             self.volume.locks.drop(glock, EX)
             raise

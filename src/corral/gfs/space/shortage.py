@@ -1,27 +1,32 @@
-"""The wait of a write that lacks space, while deletions may still free some.
+"""The wait of an operation that lacks space, while deletions may still free some.
 
-A write fails only in an attempt that began after it had found no deletion, because one may end between a search for
-blocks and the question.
+It fails only in an attempt that began after it had found no deletion, because one may end between a search for blocks
+and the question. At a full quota, it hurries and awaits only the files that were removed on its own mount.
 
 Invariants:
-  GFS-186  A write, a truncation or a fallocate that lacks space hurries the deletions and the releases of parked
-           extents on all mounts, and gets the space that they free within PATIENCE.
+  GFS-186  A change of a file or of a name that lacks space hurries the deletions and the releases of parked extents on
+           all mounts, and gets the space that they free within PATIENCE.
   GFS-187  It waits only while a deletion is pending, for at most PATIENCE, and without glocks. Only an append and the
            write of a mapped page keep the glock of their file, because nothing may overtake them.
 """
 
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from errno import ENOSPC
+from errno import EDQUOT, ENOSPC
 from typing import Final, final
 
 from corral.base.time import MILLISECOND, SECOND, Instant
 from corral.gfs.locking.changes import OPEN
 from corral.gfs.volume import Volume
 
+NO_ROOM: Final = (ENOSPC, EDQUOT)  # A step that needs blocks fails with one of these errors.
 PATIENCE: Final = 5 * SECOND
 PAUSE_MIN: Final = 10 * MILLISECOND
 PAUSE_MAX: Final = 200 * MILLISECOND  # Each attempt takes groups and the family from the mount that deletes.
+
+
+class TooLarge(OSError):
+    """The ENOSPC of a limit that no free space would lift."""
 
 
 @final
@@ -41,9 +46,13 @@ class Shortage:
         """Follows an attempt that has failed with this error, and returns whether the caller makes another one."""
         volume = self._volume
         is_awaited = self._paged and volume.changes.level != OPEN
-        if error.errno != ENOSPC or self._is_over or volume.world.now() >= self._end or is_awaited:
+        if not lacks_room(error) or self._is_over or volume.world.now() >= self._end or is_awaited:
             return False
-        self.is_pending = await volume.deletions.hurry(self._end) or volume.expects_space
+        if error.errno == EDQUOT:
+            volume.deletions.hurry_own()
+            self.is_pending = volume.expects_space
+        else:
+            self.is_pending = await volume.deletions.hurry(self._end) or volume.expects_space
         self._is_over = not self.is_pending
         return True
 
@@ -68,9 +77,13 @@ class Shortage:
         self._volume.refuse()
 
 
-async def with_room[T](volume: Volume, attempt: Callable[[], Awaitable[T]], *, paged: bool) -> T:
+def lacks_room(error: OSError) -> bool:
+    return error.errno in NO_ROOM and not isinstance(error, TooLarge)
+
+
+async def with_room[T](volume: Volume, attempt: Callable[[], Awaitable[T]], *, paged: bool = False) -> T:
     """Repeats an operation while it lacks space that may still come. The caller is outside the gate, and holds no
-    glock. `Shortage` describes `paged`."""
+    glock. An attempt that lacks space leaves nothing that the next one would do twice. `Shortage` describes `paged`."""
     shortage: Shortage | None = None
     while True:
         try:
@@ -82,14 +95,3 @@ async def with_room[T](volume: Volume, attempt: Callable[[], Awaitable[T]], *, p
             raise failure
         if shortage.is_pending:
             await shortage.pause()
-
-
-async def hurry_briefly(volume: Volume) -> bool:
-    """Hurries the work of all mounts that frees space, for an operation that keeps its glocks and is not repeated. That
-    work may need these glocks, so this waits at most a second for its end. Returns whether there was any."""
-    world, end = volume.world, volume.world.now() + SECOND
-    was_pending = is_pending = await volume.deletions.hurry(end)
-    while is_pending and world.now() < end and volume.changes.level == OPEN:
-        await world.sleep_until(world.now() + 2 * PAUSE_MIN)
-        is_pending = await volume.deletions.hurry(end)
-    return was_pending

@@ -11,6 +11,7 @@ from corral.gfs.disk import format as fmt
 from corral.gfs.disk.format import BlockDamaged
 from corral.gfs.disk.xattrs import FLAGS, XattrChain, blocks_for, flags_for
 from corral.gfs.space.allocation import Allocation, HeldGroups
+from corral.gfs.space.shortage import TooLarge
 from corral.gfs.volume import Volume
 
 
@@ -32,9 +33,9 @@ async def store_xattrs(allocation: Allocation, inode: Inode, values: dict[bytes,
     volume, blocks, count = allocation.volume, inode.xattrs.blocks, blocks_for(values)
     most = min(fmt.XATTR_BLOCKS_MAX, volume.journal.step_max)
     if count > most:
-        raise OSError(ENOSPC, f"the extended attributes of one file have at most {most * fmt.XATTR_SIZE // 1024} KiB")
+        raise TooLarge(ENOSPC, f"the extended attributes of one file have at most {most * fmt.XATTR_SIZE // 1024} KiB")
     if count > len(blocks):
-        space = await allocation.space(count - len(blocks), inode.number, inode, waits=True)
+        space = await allocation.space(count - len(blocks), inode.number, inode)
     else:
         await volume.throttle()  # Any number of calls may have waited for their inodes.
         space = await allocation.space_of([block.number for block in blocks[count:]], inode)

@@ -336,6 +336,17 @@ def test_a_write_that_lacks_space_gets_that_of_parked_extents_at_once(path, appe
     assert m.world.now() - began < SECOND // 10, "GFS-186"
 
 
+def test_an_attribute_gets_the_space_that_its_own_file_has_parked():
+    m = enabled()
+    m.run(m.fs.setxattr(m.ino("b"), b"user.a", b"", 0, ME))
+    write(m, "b", range(0, 16, 2))
+    m.rm("a")
+    fill_and_keep_parked(m)
+    began = m.world.now()
+    m.run(m.fs.setxattr(m.ino("b"), b"user.a", bytes(BLOCK), 0, ME))
+    assert m.world.now() - began < SECOND // 10, "GFS-186"
+
+
 def test_an_append_does_not_wait_for_the_pass_that_waits_for_its_file(monkeypatch):
     async def hold_later(families, inode, hold=Families.hold):
         await m.world.sleep_until(m.world.now() + 1)

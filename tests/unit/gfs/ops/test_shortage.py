@@ -1,13 +1,23 @@
-"""A write that lacks space hurries the deletions of all mounts, and waits for them (GFS-186, GFS-187)."""
+"""An operation that lacks space hurries the deletions of all mounts, and waits for them (GFS-186, GFS-187)."""
 
 from contextlib import suppress
-from errno import ENOSPC
+from errno import EDQUOT, ENOSPC
 from random import Random
 from unittest import mock
 
 import pytest
 
-from corral.api.gfs import FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, O_DIRECT, O_RDWR, ROOT, Changes
+from corral.api.gfs import (
+    FALLOC_KEEP_SIZE,
+    FALLOC_PUNCH_HOLE,
+    O_DIRECT,
+    O_RDWR,
+    RENAME_WHITEOUT,
+    ROOT,
+    XATTR_CREATE,
+    Caller,
+    Changes,
+)
 from corral.base.time import MILLISECOND, SECOND
 from corral.gfs.cache.deletions import Deletions
 from corral.gfs.disk.extentnode import END
@@ -29,20 +39,22 @@ pytestmark = pytest.mark.interpreted
 RUNS = 20  # The snapshot frees its own blocks after so many shared runs.
 OWN = 300
 OLD, NEW = b"A" * BLOCK, b"N" * 40 * BLOCK
+LONG = b"n" * 255
 
 
 class Site:
     """Two mounts of a full filesystem. The first has a guest. Its image and its snapshot share the end, which a
     deletion releases first, because its search for exclusive blocks finds nothing here. Each step of that takes
-    `step_ns`, and with its rests the deletion takes over 5 s."""
+    `step_ns`, and with its rests the deletion takes over 5 s. `prepare` gets the second mount while there is space."""
 
-    def __init__(self, monkeypatch, *, left=0, step_ns=10 * MILLISECOND, engines=False):
+    def __init__(self, monkeypatch, *, left=0, step_ns=10 * MILLISECOND, engines=False, prepare=None):
         self.world = world = World()
         self.cluster = Cluster(world, Random(1), Engines(world) if engines else None)
         self.cluster.commit_ns = 5 * SECOND
         self.run = world.run
         self.run(self.cluster.begin(2))
         self.one, self.two = (node.filesystem for node in self.cluster.nodes)
+        self.prepared = prepare and self.run(prepare(self.two))
         self.run(self._fill(left))
 
         async def slowly(*arguments, release=Sharing.release_step, **options):
@@ -264,6 +276,129 @@ def test_a_write_does_not_wait_for_the_deletion_of_a_failed_mount(monkeypatch):
     site.delete()
     site.cluster.kill(site.cluster.nodes[0])
     assert not site.run(site.two.volume.deletions.hurry(site.world.now() + SECOND)), "GFS-187"
+
+
+async def other_changes(fs):
+    """Returns the calls other than writes that need a block. Each has a directory that has no room for a long name."""
+
+    async def crowded(name):
+        ino = (await fs.mkdir(ROOT, name, 0o755, ME)).ino
+        file = (await fs.mknod(ino, b"file", 0o100644, 0, ME)).ino
+        while not fs.volume.inodes.known(ino).directory.growth(LONG, 0):
+            await fs.link(file, ino, b"%250d" % fs.volume.inodes.known(file).nlink, ME)
+        return ino, file
+
+    async def pair(name):
+        reader, writer = [(await fs.create(ROOT, name + end, 0o100644, O_RDWR, ME))[1].handle for end in (b"", b"2")]
+        await write(fs, reader, 0, NEW)
+        return reader, writer
+
+    fs.clones.least = 0
+    await fs.enable_clones()
+    await fs.setxattr(ROOT, b"user.first", b"", 0, ME)
+    linked, moved, whitened, other = [await crowded(name) for name in (b"linked", b"moved", b"whitened", b"other")]
+    part, entire, prepared = [await pair(name) for name in (b"part", b"entire", b"prepared")]
+    return {
+        "create": lambda: fs.create(other[0], b"created", 0o100644, O_RDWR, ME),
+        "tmpfile": lambda: fs.tmpfile(other[0], 0o100644, O_RDWR, ME),
+        "mknod": lambda: fs.mknod(other[0], b"node", 0o100644, 0, ME),
+        "mkdir": lambda: fs.mkdir(other[0], b"directory", 0o755, ME),
+        "symlink": lambda: fs.symlink(other[0], b"symlink", b"t" * 4000, ME),
+        "link": lambda: fs.link(linked[1], linked[0], LONG, ME),
+        "rename": lambda: fs.rename(moved[0], b"file", moved[0], LONG, 0, ME),
+        "whiteout": lambda: fs.rename(whitened[0], b"file", whitened[0], LONG, RENAME_WHITEOUT, ME),
+        "setxattr": lambda: fs.setxattr(other[1], b"user.a", OLD, XATTR_CREATE, ME),
+        "clone": lambda: fs.clone(part[0], 0, part[1], 0, len(NEW), kill_suidgid=False),
+        "clone_whole": lambda: fs.clone_whole(*entire, kill_suidgid=False),
+        "prepare_whole": lambda: fs.prepare_whole(*prepared),
+        "switch_quotas": lambda: fs.switch_quotas(on=True),
+    }
+
+
+def ends_of(site, calls):
+    """Begins all calls at once. Each name gets the error of its call or 0, and the seconds that the call has taken."""
+
+    async def timed(name, call):
+        try:
+            await call()
+            ends[name] = 0, (site.world.now() - began) // SECOND
+        except OSError as error:
+            ends[name] = error.errno, (site.world.now() - began) // SECOND
+
+    ends, began = {}, site.world.now()
+    for name, call in calls.items():
+        site.world.spawn(timed(name, call), name)
+    return ends
+
+
+def test_every_other_change_gets_the_space_of_a_deletion_and_keeps_nothing_waiting(monkeypatch):
+    site = Site(monkeypatch, step_ns=150 * MILLISECOND, prepare=other_changes)
+    site.delete()
+    ends = ends_of(site, site.prepared)
+    site.wait(SECOND // 2)
+    began = site.world.now()
+    for name in (b"linked", b"moved", b"whitened", b"other"):
+        site.run(site.one.lookup(site.run(site.one.lookup(ROOT, name, ME)).ino, b"file", ME))
+    site.run(site.two.freezing.drain())
+    waited = site.world.now() - began
+    site.run(site.two.freezing.thaw())
+    site.wait(PATIENCE)
+    assert ends == dict.fromkeys(site.prepared, (0, 3)), "GFS-186"
+    assert waited < 100 * MILLISECOND, "GFS-187"
+    assert site.read(site.one, b"part2", 0, 1 << 20) == site.read(site.one, b"entire2", 0, 1 << 20) == NEW
+    site.end()
+
+
+@pytest.mark.parametrize("is_deleting", [False, True])
+def test_every_other_change_fails_when_no_space_comes(monkeypatch, is_deleting):
+    site = Site(monkeypatch, step_ns=SECOND, prepare=other_changes)
+    if is_deleting:
+        site.delete()
+    ends = ends_of(site, site.prepared)
+    site.wait(2 * PATIENCE)
+    assert ends == dict.fromkeys(site.prepared, (ENOSPC, 5 * is_deleting)), "GFS-187"
+    site.end()
+
+
+def test_attributes_that_are_too_large_for_any_file_wait_for_no_deletion(monkeypatch):
+    async def prepare(fs):
+        await fs.setxattr(ROOT, b"user.a", bytes(65536), 0, ME)
+
+    site = Site(monkeypatch, prepare=prepare)
+    site.delete()
+    with fails(ENOSPC):
+        site.run(site.two.setxattr(ROOT, b"user.b", bytes(65536), 0, ME))
+    assert not site.one.volume.deletions.is_hurried
+    assert site.one.volume.deletions.pending()[0] == 1, "GFS-187"
+
+
+@pytest.mark.parametrize("is_own", [False, True])
+def test_a_full_quota_waits_only_for_the_deletions_of_its_own_mount(monkeypatch, is_own):
+    async def prepare(fs):
+        await fs.switch_quotas(on=True)
+        await fs.set_quota("group", 7, 0, 0)
+
+    site, user = Site(monkeypatch, prepare=prepare), Caller(5, 7, 1)
+    fs = site.one if is_own else site.two
+    filler = site.run(fs.lookup(ROOT, b"filler", ME)).ino
+    site.run(fs.setattr(filler, Changes(size=0), None, ME))
+    snapshot = site.run(site.one.lookup(ROOT, b"snapshot", ME)).ino
+    site.run(site.one.setattr(snapshot, Changes(gid=7), None, ME))
+    site.one.forget(snapshot, 1)
+    site.run(fs.setattr(filler, Changes(uid=5), None, ME))
+    site.run(fs.set_quota("group", 7, 100 * BLOCK, 0))
+    handle = site.run(fs.create(ROOT, b"own", 0o100644, O_RDWR, ME))[1].handle
+    site.run(fs.setattr(0, Changes(uid=5, gid=7), handle, ME))
+    site.delete()
+    calls = {
+        "write": lambda: whole(write(fs, handle, 0, NEW)),
+        "mkdir": lambda: fs.mkdir(ROOT, b"directory", 0o755, user),
+        "chgrp": lambda: fs.setattr(filler, Changes(gid=7), None, user),
+    }
+    ends = ends_of(site, calls)
+    site.wait(SECOND)
+    assert ends == dict.fromkeys(calls, (0 if is_own else EDQUOT, 0)), "GFS-186"
+    assert site.one.volume.deletions.pending()[0] == (not is_own)
 
 
 def deleting_on_a_full_disk(monkeypatch, *, is_own):

@@ -30,10 +30,10 @@ from corral.gfs.cache.kernel.promised import PageSet, Promised
 from corral.gfs.cache.quota import keys_of
 from corral.gfs.disk.format import BLOCK, RESERVED
 from corral.gfs.locking.glock import EX, IO
-from corral.gfs.space.allocation import NO_ROOM, Allocation
+from corral.gfs.space.allocation import Allocation
 from corral.gfs.space.deposits import Deposits
 from corral.gfs.space.escrow import STEP_MAX
-from corral.gfs.space.shortage import PATIENCE, PAUSE_MIN
+from corral.gfs.space.shortage import NO_ROOM, PATIENCE, PAUSE_MIN
 
 # A read that lacks space for a promise raises Unpromised. Its next attempt insists on space, or gets lent pages.
 FIRST: Final = 0

@@ -125,12 +125,6 @@ class Admission:
         if tally.state == OFF:
             self._ended_epoch = tally.epoch
             return None
-        try:
-            return await self._admit_with_table(inode, need, intents, beside)
-        except OSError as error:
-            if error.errno != EDQUOT or not volume.expects_space:
-                raise
-        await volume.wait_for_space()
         return await self._admit_with_table(inode, need, intents, beside)
 
     def _pin_nowait(self) -> Tally | None:
