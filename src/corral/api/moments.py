@@ -28,7 +28,8 @@ class Moment(NamedTuple):
 class CloningTogether(Protocol):
     async def clone_together(self, request: Together) -> Moment:
         """Does `WholeCloning.clone_whole` for all pairs, at a moment at which the directories have the expected
-        entries. It gives up when it has kept changes waiting for the limit."""
+        entries. It gives up when it has kept changes waiting for the limit. After a lack of space, all targets are
+        empty."""
 
 
 def digest_of(entries: Iterable[tuple[int, bytes, int]]) -> str:

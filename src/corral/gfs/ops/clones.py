@@ -246,6 +246,25 @@ class Clones:
         dropped = kernel.notify(target, kernel.notifier.invalidate_inode(kernel.ino_of(target.number)))
         return kernel.raise_size(target, dropped)
 
+    async def undo(self, target: Inode) -> None:
+        """Empties a whole clone after the end of its `show`. The caller is outside the gate, and holds no glock."""
+        volume, kernel = self._volume, self._volume.kernel
+        with await volume.changes.enter():
+            await volume.throttle()
+            await volume.hold(target, EX)
+            try:
+                await self._content.before_change(target)
+                if target.extents is not None:
+                    await self._content.shrink(target, 0)
+                else:
+                    target.view.shrunk(target.size, 0)
+                    target.size, target.payload = 0, bytearray()
+                    volume.touch(target)
+                if kernel.notifier is not None:
+                    kernel.notify(target, kernel.notifier.invalidate_inode(kernel.ino_of(target.number)))
+            finally:
+                volume.drop(target, EX)
+
     # --- a whole file, beside a writer -------------------------------------------------------------------------------
 
     async def prepare_whole(self, source: int, target: int) -> bool:

@@ -22,6 +22,7 @@ from corral.gfs.ops.handles import OpenHandle
 from corral.gfs.ops.kernel.promises import Promises
 from corral.gfs.ops.listing import Listing
 from corral.gfs.ops.renames import Renames
+from corral.gfs.space.shortage import lacks_room, with_room
 
 LOOK: Final = 50 * MILLISECOND  # A hold looks so often whether it keeps a change waiting.
 IDLE: Final = 60 * SECOND  # A file that has not changed for so long probably has no writer.
@@ -46,15 +47,14 @@ class Moments:
         pairs = [self._clones.open_whole(*pair) for pair in request.pairs]
         if not pairs or any(reader.is_directory for reader, _ in pairs):
             raise OSError(EINVAL, "no source, or a directory")
-        hold = Hold(self._clones, self._listing, self._renames, request, pairs)
+        hold = Hold(self._clones, self._listing, self._renames, self._promises, request, pairs)
         outcome: Any = self._listing.volume.world.future()
 
         async def work() -> None:
             result: Moment | Exception
             try:
-                result = await self._promises.cloning([reader.inode for reader, _ in pairs], hold.run)
-                for shown in filter(None, hold.shown):
-                    await shown
+                result = await with_room(self._listing.volume, hold.attempt)
+                await hold.wait_shown()
             except (OSError, ClusterError) as error:
                 result = error
             if not outcome.done():
@@ -76,7 +76,7 @@ class Hold:
     """One call of `clone_together`. `shown` has the results of `Clones.show`. With `is_late`, it ends early."""
 
     def __init__(
-        self, clones: Clones, listing: Listing, renames: Renames, request: Together,
+        self, clones: Clones, listing: Listing, renames: Renames, promises: Promises, request: Together,
         pairs: list[tuple[OpenHandle, OpenHandle]],
     ) -> None:  # fmt: skip
         self.shown: Final[list[Any]] = []
@@ -84,16 +84,40 @@ class Hold:
         self._clones: Final = clones
         self._listing: Final = listing
         self._renames: Final = renames
+        self._promises: Final = promises
         self._volume: Final = listing.volume
         self._request: Final = request
         self._pairs: Final = pairs
+        self._cloned: Final[list[Inode]] = []  # This attempt has finished these targets.
+        self._is_repeated = False
         self._held: Final[dict[Inode, int]] = {}  # Each inode has the state of its hold.
         self._busy: tuple[Inode, ...] = ()  # The present step needs these holds.
         self._present = pairs[0][0].inode  # This file is being taken or cloned.
         self._waited = 0  # Changes have waited for so many nanoseconds.
         self._timer: Timer
 
-    async def run(self) -> Moment:
+    async def attempt(self) -> Moment:
+        """The next attempt has another moment, so one that lacks space empties the clones that it has finished. They
+        are prepared again, because the hold would otherwise be too long."""
+        for pair in self._pairs if self._is_repeated else ():
+            while not self.is_late and not await self._clones.prepare_once(*pair):
+                pass
+        self._is_repeated = True
+        try:
+            return await self._promises.cloning([reader.inode for reader, _ in self._pairs], self._run)
+        except OSError as error:
+            if lacks_room(error):
+                await self.wait_shown()
+                while self._cloned:
+                    await self._clones.undo(self._cloned.pop())
+            raise
+
+    async def wait_shown(self) -> None:
+        while self.shown:
+            if (shown := self.shown.pop()) is not None:
+                await shown
+
+    async def _run(self) -> Moment:
         with await self._volume.changes.enter():
             self._watch()
             try:
@@ -193,6 +217,7 @@ class Hold:
             if await self._clones.advance(reader.inode, writer):
                 await self._clones.fill(reader.inode, writer, kill_suidgid=False)
                 self.shown.append(self._clones.show(writer.inode, 0))
+                self._cloned.append(writer.inode)
                 left.remove(pair)
                 uses.subtract(_inodes(pair))
                 self._drop(*(each for each in _inodes(pair) if not uses[each]))

@@ -1,19 +1,26 @@
 """Clones that are made together have one moment, and keep no writer waiting beyond their limit (GFS-205)."""
 
 from asyncio import CancelledError
-from itertools import chain, count
+from contextlib import suppress
+from errno import ENOSPC
+from itertools import chain, count, takewhile
+from random import Random
 
 import pytest
 
-from corral.api.gfs import O_DIRECT, O_RDONLY, O_RDWR, ROOT
+from corral.api.gfs import FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, O_DIRECT, O_RDONLY, O_RDWR, ROOT
 from corral.api.moments import Together, digest_of
+from corral.base.time import SECOND
 from corral.fuse import protocol as p
+from corral.gfs.disk import extent
 from corral.gfs.locking.glock import EX
 from corral.gfs.ops import moments
+from corral.gfs.ops.clones import Clones
 from tests.support.engines.direct_pump import PASSED_ON, SimulatedPump
-from tests.support.engines.gfs.nodes import ME, cluster_of, sleep
+from tests.support.engines.gfs.crash import crash_image, forget_removed, survey
+from tests.support.engines.gfs.nodes import ME, Cluster, cluster_of, sleep
 from tests.support.forms import sized
-from tests.support.gfs.world import BLOCK
+from tests.support.gfs.world import BLOCK, World
 from tests.support.plants import source
 from tests.support.plants.beside import caught_by
 
@@ -192,3 +199,180 @@ def test_a_killed_caller_leaves_no_hold_and_no_damage():
 
     with cluster_of(2) as (cluster, rng):
         cluster.world.run(play(Directory(cluster, rng)))
+
+
+# --- a full disk, and a crash -----------------------------------------------------------------------------------------
+
+# These are a file inside its dinode, one that is copied, and two that are shared. Each second block is a hole.
+CONTENTS = {
+    b"note": b"note",
+    b"small": b"s" * BLOCK + bytes(BLOCK) + b"end",
+    b"image": b"".join(b"%4096d" % block + bytes(BLOCK) for block in range(6)) + b"end",
+    b"other": b"".join(b"%-4096d" % block + bytes(BLOCK) for block in range(6)) + b"end",
+}
+
+
+@pytest.fixture
+def small_nodes(monkeypatch):
+    monkeypatch.setattr(extent, "ROOT_ITEMS", 3)
+    monkeypatch.setattr(extent, "NODE_ITEMS", 4)
+
+
+def write(filesystem, handle, content):
+    return filesystem.write(0, handle, 0, content, append=False, from_cache=False, kill_suidgid=False)
+
+
+class Draft:
+    """Two mounts. The first has opened the files of CONTENTS, and a target for each."""
+
+    def __init__(self):
+        self.cluster = cluster = Cluster(World(), Random(1))
+        self.world, self.run, cluster.commit_ns = cluster.world, cluster.world.run, SECOND
+        self.run(cluster.begin(2))
+        self.here, self.there = (node.filesystem for node in cluster.nodes)
+        self.here.clones.least = 4 * BLOCK
+        self.request = self.run(self._open(self.here))
+
+    async def _open(self, here):
+        top, pairs, entries = (await here.mkdir(ROOT, b"top", 0o755, ME)).ino, [], []
+        for name, content in CONTENTS.items():
+            entry, file = await here.create(top, name, 0o644, O_RDWR, ME)
+            await write(here, file.handle, content)
+            for hole in range(BLOCK, len(content), 2 * BLOCK):
+                await here.fallocate(0, file.handle, hole, BLOCK, FALLOC_PUNCH_HOLE | FALLOC_KEEP_SIZE)
+            pairs.append((file.handle, (await here.create(ROOT, name, 0o644, O_RDWR, ME))[1].handle))
+            entries.append((top, name, entry.ino))
+        await here.sync()
+        return Together(pairs, [top], digest_of(entries), 0)
+
+    async def fill(self):
+        """The second mount takes all blocks. Returns names that have one block each."""
+        there, names = self.there, [b"%d" % number for number in range(60)]
+        for name in names:
+            await there.mknod(ROOT, name, 0o100644, 0, ME)
+        handle, at = (await there.create(ROOT, b"filler", 0o644, O_RDWR, ME))[1].handle, 0
+        for size in (512, 32, 1):
+            with suppress(OSError):
+                while True:
+                    await there.fallocate(0, handle, at * BLOCK, size * BLOCK, 0)
+                    at += size
+        with suppress(OSError):
+            while True:
+                await there.tmpfile(ROOT, 0o644, O_RDWR, ME)
+        return names
+
+    async def remove(self, *names):
+        for name in names:
+            await self.there.unlink(ROOT, name, ME)
+        await forget_removed(self.there)
+
+    async def read(self, *path):
+        """Reads on the second mount, which would wait for a hold that is left."""
+        parent = (await self.there.lookup(ROOT, path[0], ME)).ino if path[1:] else ROOT
+        ino, handle = await opened(self.there, parent, path[-1], O_RDONLY)
+        content = b"".join(await self.there.read(ino, handle, 0, 1 << 20))
+        await self.there.release(ino, handle, None)
+        return content
+
+    def clones(self):
+        assert {name: self.run(self.read(b"top", name)) for name in CONTENTS} == CONTENTS
+        return {name: self.run(self.read(name)) for name in CONTENTS}
+
+    def end(self):
+        self.run(self.cluster.unmount())
+        self.run(self.cluster.check())
+
+
+@pytest.mark.interpreted
+def test_a_lack_of_space_at_any_step_leaves_all_targets_empty(small_nodes):
+    draft, failures = Draft(), []
+    for name in draft.run(draft.fill()):
+        try:
+            draft.run(draft.here.clone_together(draft.request))
+            break
+        except OSError as error:
+            failures.append(error.errno)
+        assert not any(draft.clones().values()), "GFS-205"
+        draft.run(draft.remove(name))
+    assert (draft.clones(), set(failures), len(failures) > 10) == (CONTENTS, {ENOSPC}, True)
+    draft.end()
+
+
+@pytest.mark.interpreted
+def test_a_snapshot_that_has_waited_for_space_has_the_moment_of_its_last_attempt(small_nodes):
+    draft = Draft()
+    names, deletions, changed = draft.run(draft.fill()), draft.there.volume.deletions, {b"note": b"NOTE"}
+    draft.run(draft.remove(*names[:8]))
+    deletions.has_releases = lambda: True  # The second mount announces space.
+    deletions.show()
+    call = draft.world.spawn(draft.here.clone_together(draft.request), "snapshot")
+    draft.run(sleep(draft.world, 3 * SECOND))
+    draft.run(write(draft.here, draft.request.pairs[0][0], changed[b"note"]))
+    assert not call.done(), "GFS-186"
+    draft.run(draft.remove(*names[8:]))
+    draft.run(sleep(draft.world, SECOND))
+    assert call.done(), "GFS-186"
+    assert {name: draft.run(draft.read(name)) for name in CONTENTS} == CONTENTS | changed, "GFS-205"
+    draft.end()
+
+
+@pytest.mark.interpreted
+def test_emptied_clones_are_prepared_again_before_the_next_hold(small_nodes, monkeypatch):
+    async def fails_once(clones, original, writer, *, fill=Clones.fill, **options):
+        filled.append(writer.preparation)
+        if len(filled) == len(CONTENTS):
+            raise OSError(ENOSPC, "no space left")
+        await fill(clones, original, writer, **options)
+
+    async def notes_work(clones, original, writer, advance=Clones.advance):
+        is_ready.append(writer.preparation is not None and writer.preparation.is_ready)
+        return await advance(clones, original, writer)
+
+    draft, filled, is_ready = Draft(), [], []
+    monkeypatch.setattr(Clones, "fill", fails_once)
+    monkeypatch.setattr(Clones, "advance", notes_work)
+    draft.run(draft.here.clone_together(draft.request))
+    assert (is_ready[-2:], draft.clones()) == ([True, True], CONTENTS)
+
+
+def crashed_at(number):
+    """Kills the first mount before this write of a snapshot that commits at each step. The second one recovers it,
+    and removes the targets. Returns the finished ones, or None if there are fewer writes."""
+
+    async def snapshot():
+        journal = draft.here.volume.journal
+        journal.wait_for_room = journal.commit
+        await draft.here.clone_together(draft.request)
+        await draft.here.sync()
+
+    def kills(_offset):
+        if next(writes) == number:
+            failed.extend(cluster.kill(node))
+            images.append(crash_image(base, log, len(log), Random(number)))
+        return bool(failed)
+
+    draft, writes, failed, images = Draft(), count(), [], []
+    cluster, node, disk = draft.cluster, draft.cluster.nodes[0], draft.here.volume.device.disk
+    base, log = bytearray(disk.content), []
+    disk.log, disk.fail_writes = log, kills
+    node.world.spawn(snapshot(), "snapshot")
+    draft.run(sleep(draft.world, SECOND // 2))
+    if not failed:
+        return None
+    draft.run(cluster.recover(failed, []))
+    clones = draft.clones()
+    _, unpowered = survey(images[0], number % 2)  # This is the disk if the array has lost its cache too.
+    for name, content in CONTENTS.items():
+        assert {clones[name], unpowered[b"/" + name]} <= {b"", content}, "GFS-154"
+        assert unpowered[b"/top/" + name] == content
+    draft.run(draft.remove(*CONTENTS))
+    assert {name: draft.run(draft.read(b"top", name)) for name in CONTENTS} == CONTENTS
+    draft.end()
+    return [name for name in CONTENTS if clones[name]]
+
+
+@pytest.mark.slow
+@pytest.mark.interpreted
+def test_a_crash_at_any_write_leaves_each_target_empty_or_complete(small_nodes):
+    finished = list(takewhile(lambda each: each is not None, map(crashed_at, count())))
+    assert len(set(map(len, finished))) > 2
