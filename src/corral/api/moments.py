@@ -29,7 +29,8 @@ class Moment(NamedTuple):
 class CloningTogether(Protocol):
     async def clone_together(self, request: Together) -> Moment:
         """Clones each source into its target, all at one moment at which the directories have the expected entries.
-        Changes of these files wait meanwhile. The call gives up when they have waited for `limit_ns`."""
+        Changes of these files wait meanwhile. The call gives up when they have waited for `limit_ns`. After a
+        lack of space, all targets are empty."""
 
 
 def digest_of(entries: Iterable[tuple[int, bytes, int]]) -> str:
