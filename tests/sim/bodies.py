@@ -243,6 +243,7 @@ BODIES: Final[Mapping[str, Body]] = {
     "mounts.restarts_together": Body("mounts.restarts:together", 20, 1),
     "mounts.shared": Body("mounts.mounts:shared", 500, 2),
     "mounts.slices": Body("mounts.mounts:slices", 60, 2),
+    "mounts.stalls": Body("mounts.stalls:stalls", 200, 2),
     "mounts.stripes": Body("mounts.views:stripes", 60, 2),
     "mounts.holes": Body("mounts.views:holes", 60, 2),
     "mounts.crowds": Body("mounts.crowds:crowds", 60, 2),

@@ -100,7 +100,7 @@ class OpenFiles:
         return b"".join(parts)
 
     async def _read_request(self, file: OpenFile, offset: int, size: int) -> Any:
-        return await self._kernel.request("read", lambda fs: fs.read(file.inode.ino, file.handle, offset, size))
+        return await self._kernel.request("direct read", lambda fs: fs.read(file.inode.ino, file.handle, offset, size))
 
     async def read_cached(self, file: OpenFile, size: int, offset: int) -> bytes:
         inode = file.inode

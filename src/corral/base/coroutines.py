@@ -1,8 +1,11 @@
 """Coroutines that are started by hand: `send(None)` runs them to their first wait, without a task."""
 
+import asyncio
 import types
 from collections.abc import Coroutine, Generator
-from typing import Any
+from typing import Any, final
+
+import msgspec
 
 
 @types.coroutine
@@ -26,6 +29,41 @@ def resume[T](coroutine: Coroutine[Any, Any, T], first: Any) -> Generator[Any, A
 async def continued[T](coroutine: Coroutine[Any, Any, T], first: Any) -> T:
     """Returns `resume` as a coroutine, of which a task can be made."""
     return await resume(coroutine, first)
+
+
+class Interrupted(Exception):
+    """`Interruptible.interrupt` has cancelled a coroutine."""
+
+
+@final
+class Interruptible[T](msgspec.Struct, eq=False):
+    """Awaits a coroutine that can be cancelled without its caller. That needs no task, and no turn of the loop."""
+
+    _coroutine: Coroutine[Any, Any, T]
+    _waits_for: Any = None
+    _is_interrupted: bool = False
+
+    def interrupt(self) -> None:
+        """Cancels the present wait, unless it has ended already. The caller of the coroutine then gets Interrupted."""
+        self._is_interrupted |= self._waits_for is not None and self._waits_for.cancel()
+
+    def __await__(self) -> Generator[Any, Any, T]:
+        try:
+            self._waits_for = self._coroutine.send(None)
+            while True:
+                try:
+                    yield self._waits_for
+                except BaseException as error:
+                    self._waits_for = self._coroutine.throw(error)
+                else:
+                    self._waits_for = self._coroutine.send(None)
+        except StopIteration as end:
+            result: T = end.value
+            return result
+        except asyncio.CancelledError:
+            if not self._is_interrupted or ((task := asyncio.current_task()) is not None and task.cancelling()):
+                raise
+            raise Interrupted from None
 
 
 def awaited_by(task: object) -> object:

@@ -300,7 +300,8 @@ class OpenedDisk(Disk, Protocol):
     """A disk of a World, with the facts that are necessary to repeat its failed requests."""
 
     repeating: Callable[[OSError], None]
-    """The disk calls this with the error of a read that it repeats by itself, and whose caller may see no error."""
+    """The disk calls this with the error of a read whose caller may see none, because the disk repeats that read by
+    itself, or the caller was cancelled."""
 
     @property
     def cache(self) -> Cache: ...

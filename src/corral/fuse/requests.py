@@ -9,6 +9,7 @@ from mmap import mmap
 from typing import Final, final
 
 from corral.api.gfs import WaitingRequest
+from corral.api.stalls import Patience
 from corral.base.coroutines import awaited_by
 from corral.base.world import Buffer
 from corral.fuse import protocol as p
@@ -29,11 +30,12 @@ _COMMAND_AT: Final = p.HEADER_SIZE + 12
 @final
 class Waiting:
     """A request whose handler is suspended. `signalled`: its caller has received a signal. `interrupted`: the handler
-    was cancelled for that, or for the reply `instead`. `head` and `rest` are its bytes."""
+    was cancelled for that, or for the reply `instead`. `head` and `rest` are its bytes. `patience` and `is_put_off`
+    belong to repeats.py."""
 
     __slots__ = (
-        "head", "instead", "interrupted", "mapping", "node", "opcode", "pid", "rest", "signalled", "since", "size",
-        "task", "unique",
+        "head", "instead", "interrupted", "is_put_off", "mapping", "node", "opcode", "patience", "pid", "rest",
+        "signalled", "since", "size", "task", "unique",
     )  # fmt: skip
 
     def __init__(self, unique: int, opcode: int, node: int, pid: int, size: int) -> None:
@@ -48,6 +50,8 @@ class Waiting:
         self.instead = b""
         self.head = b""
         self.rest: Buffer = b""
+        self.patience: Patience | None = None
+        self.is_put_off = False
         self.mapping: mmap | None = None
         self.task: asyncio.Task[None] | None = None
 

@@ -22,7 +22,7 @@ Invariants
             LINK for it, or after a warning that names the file (see coherence/applied.py).
 
 Requests that a signal may end: see interrupts.py. The bound of the reads and writes that wait: see window.py. Replies
-that can wait for this mount: see readreplies.py.
+that can wait for this mount: see readreplies.py. Requests that begin again after the disk has hung: see repeats.py.
 
 Caches: the session requests neither the writeback cache nor AUTO_INVAL_DATA, so only notifications drop pages
 (docs/internals/design/fuse.md).
@@ -32,7 +32,7 @@ import asyncio
 import contextlib
 import errno
 import time
-from collections.abc import Callable, Coroutine, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
 from itertools import islice
 from typing import Any, Final
 
@@ -57,6 +57,7 @@ from corral.fuse.ioctl.freezing import Freezes
 from corral.fuse.negotiation import FuseLimits, UnsupportedKernel, linux_version, negotiate, offered_flags, unsupported
 from corral.fuse.operations import FuseOperations, Payload
 from corral.fuse.readreplies import ReadReplies, is_direct_read
+from corral.fuse.repeats import Repeats
 from corral.fuse.requests import Waiting
 from corral.fuse.restart.barred import Barred
 from corral.fuse.restart.ledger import MINOR, SENDS_SYNCFS, Ledger
@@ -127,6 +128,7 @@ class Session:
         self._deferred: Final = self.read_replies.expected
         self._waiting: Final = self.requests.waiting
         self._window: Final = self.intake.window
+        self._repeats: Final = Repeats(filesystem, self._table, self._waiting, self._deferred)
         self._forgetting = 0
         self._minor = 0
         self._failure: BaseException | None = None
@@ -432,14 +434,19 @@ class Session:
         error = 0
         payload: Payload = b""
         bug: BaseException | None = None
-        try:
-            payload = await resume(coroutine, first)
-        except asyncio.CancelledError:
-            error = errno.EINTR if waiting.interrupted else errno.EIO
-        except OSError as failure:
-            error = failure.errno or errno.EIO
-        except Exception as failure:
-            error, bug = errno.EIO, failure
+        attempt: Awaitable[Payload] | None = resume(coroutine, first)
+        while attempt is not None:
+            running, attempt = attempt, None
+            try:
+                payload = await running
+            except asyncio.CancelledError:
+                attempt = self._repeats.again(waiting)
+                if attempt is None:
+                    error = errno.EINTR if waiting.interrupted else errno.EIO
+            except OSError as failure:
+                error = failure.errno or errno.EIO
+            except Exception as failure:
+                error, bug = errno.EIO, failure
         del self._waiting[waiting.unique]
         self.counts.wait(waiting.node, -1)
         if waiting.opcode in _TRANSFERS:

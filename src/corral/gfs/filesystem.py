@@ -217,6 +217,8 @@ class GfsFilesystem:
         self.seek = self.content.seek
         self.getlk = self.file_locks.getlk
         self.setlk = self.file_locks.setlk
+        self.report_stalls = volume.stalls.report_to
+        self.wait_for_disk = volume.stalls.wait_for_disk
         self.withdraw = volume.withdraw
         if volume.options.sync:
             self.commit_each_change()

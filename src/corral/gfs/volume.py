@@ -20,6 +20,7 @@ from typing import Any, Final, final
 
 from corral.api.dlm import Lockspace
 from corral.api.gfs import Caller, Notifier
+from corral.api.stalls import Patience
 from corral.base.time import MILLISECOND, SECOND, Instant
 from corral.base.world import World
 from corral.gfs.cache.damage import Damaged
@@ -33,6 +34,7 @@ from corral.gfs.cache.handovers import HandOvers
 from corral.gfs.cache.inode import Inode
 from corral.gfs.cache.inodetable import InodeTable
 from corral.gfs.cache.kernel.caches import KernelCaches
+from corral.gfs.cache.stalls import Stalls
 from corral.gfs.cache.system import read_master
 from corral.gfs.disk import format as fmt
 from corral.gfs.disk.device import Device
@@ -166,6 +168,7 @@ class Volume:
         self.inodes = InodeTable(self.locks, self.kernel, superblock.blocks)
         self.data = DataCache(world, device, self.withdraw)
         self.grants = Grants(world, device)
+        self.stalls = Stalls(device, self.locks, self.grants, self.kernel)
         self.graces = Graces(world)
         self.deletions = Deletions(world, lockspace)
         self.is_leaving = False  # This mount restarts, so the other mounts free no file.
@@ -401,8 +404,11 @@ class Volume:
 
     # --- inodes ------------------------------------------------------------------------------------------------------
 
-    async def hold(self, inode: Inode, state: int, flags: int = 0) -> None:
-        """Holds the inode's glock, with its content loaded. The caller drops it. Raises EAGAIN only with TRY."""
+    async def hold(self, inode: Inode, state: int, flags: int = 0, patience: Patience | None = None) -> None:
+        """Holds the inode's glock, with its content loaded. The caller drops it. Raises EAGAIN only with TRY. If the
+        dinode cannot be read for now, a hold in SH gives way to other nodes, and begins again with its `patience`."""
+        if state == EX and inode.glock.state != EX and not flags and self.stalls.doubts_disk(inode):
+            await self.stalls.wait_for_disk()
         glock, locks = inode.glock, self.locks
         if self.refusal is not None:
             self.refuse()
@@ -413,8 +419,12 @@ class Volume:
                 raise OSError(ESTALE, "stale file handle")  # GFS-177
             if not await locks.hold(glock, state, flags):
                 raise OSError(EAGAIN, "another node holds it")
-        if not inode.loaded:
+        if inode.loaded:
+            return
+        if glock.holders < 0 or (glock.images and inode.number in glock.images and not self.kernel.empty_pages.by_file):
             await self.load_held(inode, EX if glock.holders < 0 else SH)  # A read may have been lowered to SH.
+        elif not await self.stalls.attempt(self.load_held(inode, SH), patience := patience or Patience()):
+            await self.hold(inode, state, flags, patience)
 
     async def show_use(self, inode: Inode) -> None:
         """Holds the iopen glock of a file that is in use on this node, which shows that use to the other nodes."""
@@ -482,6 +492,9 @@ class Volume:
     async def load(self, inode: Inode) -> None:
         """Reads the dinode, whose glock is held. Raises ESTALE if the block belongs to another file or to none, EIO if
         it is damaged."""
+        empty = self.kernel.empty_pages.by_file
+        if empty and self.kernel.ino_of(inode.number) in empty:
+            await self.stalls.wait_for_disk()  # A new size would be sent to the kernel, and wait for such a page.
         if not self.knows_size:
             await self.learn_size()
         kind = 0

@@ -58,6 +58,11 @@ def _opened(payload: bytes) -> Opened:
 
 
 class Wire:
+    """With `fills_pages`, a READ has no lock owner, as in Linux."""
+
+    def __init__(self, *, fills_pages: bool = False) -> None:
+        self._read_flags = 0 if fills_pages else p.READ_LOCK_OWNER
+
     async def lookup(self, parent: int, name: bytes, _caller: Caller) -> Entry:
         return _entry(await _ask(p.LOOKUP, parent, tail=name + b"\0"))
 
@@ -92,7 +97,7 @@ class Wire:
         return _opened(await _ask(p.OPEN, ino, "I4x", flags))
 
     async def read(self, ino: int, handle: int, offset: int, size: int) -> list[bytes]:
-        return [await _ask(p.READ, ino, "QQII16x", handle, offset, size, p.READ_LOCK_OWNER)]
+        return [await _ask(p.READ, ino, "QQII16x", handle, offset, size, self._read_flags)]
 
     async def write(
         self, ino: int, handle: int, offset: int, data: bytes, *, append: bool, from_cache: bool, **_: Any

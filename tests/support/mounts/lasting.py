@@ -92,7 +92,7 @@ class LastingKernel(SimKernel):
         *,
         locked: Sequence[KernelInode] = (),
     ) -> Any:
-        handler, answer = start(Wire()), asyncio.get_running_loop().create_future()
+        handler, answer = start(Wire(fills_pages=name == "read")), asyncio.get_running_loop().create_future()
         message, thread = handler.send(None), self.threads.get(asyncio.current_task(), 0)
         if message.opcode == p.WRITE and not locked:
             thread = 0  # The kernel writes a page back.

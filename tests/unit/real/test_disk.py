@@ -248,6 +248,23 @@ def test_the_error_of_a_cancelled_write_is_raised_by_the_next_flush(
     with_disk(tmp_path, body)
 
 
+def test_the_error_of_a_cancelled_read_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def body(disk: RealDisk) -> None:
+        gate, errors = threading.Event(), []
+        disk.repeating = errors.append
+        with monkeypatch.context() as patch:
+            patch.setattr(disks.os, "preadv", lambda *args: (gate.wait(60), failing(errno.EIO)())[1])
+            read = asyncio.ensure_future(disk.read_into(0, [memoryview(bytearray(BLOCK))]))
+            await asyncio.sleep(0.02)
+            read.cancel()
+            await asyncio.gather(read, return_exceptions=True)
+            gate.set()
+            await disk.wait_quiet()
+        assert [error.errno for error in errors] == [errno.EIO]
+
+    with_disk(tmp_path, body)
+
+
 def test_writes_in_order_are_durable_one_after_the_other(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     calls: list[str] = []
 

@@ -51,6 +51,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import islice
 from mmap import mmap
 from typing import Final, Protocol, final
 
@@ -379,11 +380,18 @@ class _Writers:
             self.since[future] = time.monotonic_ns()
             if self._idle >= len(self._queue):
                 self._lock.notify()
-            elif len(self._threads) < self._threads_max:
+            elif len(self._threads) < self._threads_max or self._has_lost_threads():
                 thread = threading.Thread(target=self._run, name="fuse-notify", daemon=True)
                 self._threads.append(thread)
                 thread.start()
         return future
+
+    def _has_lost_threads(self) -> bool:
+        """Returns whether another thread may start in place of one whose caller has given up. The page for which that
+        one waits may stay locked for as long as the disk hangs."""
+        count = len(self._threads)
+        lost = sum(future.cancelled() for future in islice(self.since, count))
+        return count < min(self._threads_max + lost, LOCK_THREADS_MAX)
 
     def _complete(self) -> None:
         with self._lock:

@@ -24,6 +24,7 @@ import os
 from functools import partial
 from typing import Final, final
 
+from corral.api.stalls import HUNG_NS
 from corral.base.time import MICROSECOND, Instant, Nanoseconds
 from corral.base.world import World
 from corral.fuse import protocol as p
@@ -65,7 +66,7 @@ class _Slot:
         self.offset = 0
         self.size = 0
         self.is_durable = False  # The request is a write with O_DSYNC.
-        self.moved = 0  # This is the length of its transfer. It is -1 when the last one has ended.
+        self.moved = 0  # This is the length of its transfer. It is -1 when the grant no longer counts it.
         self.copy: Copy | None = None  # The request writes to shared blocks.
         self.saved = b""  # This is the data of the request while the slot has the units around it.
         self.spread = 0  # This is the length of these units.
@@ -129,6 +130,7 @@ class DirectLoop:
         self._admitted = 0
         self._passed_on = 0
         self.threads: Final = ThreadControl(pump, session, self._permission)
+        grants.abandon_reads = self._abandon_reads
 
     @property
     def is_wanted(self) -> bool:
@@ -522,6 +524,16 @@ class DirectLoop:
             hitters.transferred(slot.file, slot.opcode == p.WRITE, slot.size, now - slot.arrived)
 
     # --- everything but success --------------------------------------------------------------------------------------
+
+    def _abandon_reads(self, grant: Grant) -> None:
+        """Lets the withdrawal of a grant go on without its reads that hang, among them those recalled from the threads.
+        No result equals their `moved`, so the session gets each of them when the disk answers (GFS-210)."""
+        before = self._now() - HUNG_NS
+        for slot in self._slots:
+            if slot.grant is grant and slot.opcode == p.READ and slot.moved >= 0 and slot.arrived <= before:
+                grant.end(slot.moved)
+                grant.leave(slot.entry)
+                slot.moved = -1
 
     def _may_try_waiting(self, slot: _Slot, number: int) -> bool:
         """Returns whether a transfer that the kernel has refused is to be submitted again, by a thread."""

@@ -13,6 +13,7 @@ from bisect import bisect_right
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from errno import ESTALE
+from functools import partial
 from typing import Final, final
 
 from corral.gfs.admin.scrub.holder import confirm_locks
@@ -60,16 +61,19 @@ class Crosscheck:
         waiting: list[tuple[Path, int]] = [((), FIRST_COOKIE)]
         while waiting:
             path, cookie = waiting.pop()
-            async with self._holding(path) as inode:
-                if inode is None or inode.directory is None:
-                    continue
-                listing, following = await inode.directory.listing_at(cookie, volume.read_block)
+            listing, following = await volume.stalls.repeat(partial(self._list, path, cookie))
             if following > cookie:
                 waiting.append((path, following))
             for entry in listing:
                 await self._check_file((*path, entry), entry.number)
                 if entry.type == S_IFDIR >> 12:
                     waiting.append(((*path, entry), FIRST_COOKIE))
+
+    async def _list(self, path: Path, cookie: int) -> tuple[list[Listed], int]:
+        async with self._holding(path) as inode:
+            if inode is None or inode.directory is None:
+                return [], 0
+            return await inode.directory.listing_at(cookie, self._volume.read_block)
 
     @asynccontextmanager
     async def _holding(self, path: Path) -> AsyncIterator[Inode | None]:
@@ -109,7 +113,7 @@ class Crosscheck:
                 if not (outcome := await self._compare(part, self._read_unlocked)).faults:
                     break
             else:
-                outcome = await self._judge(path, part)
+                outcome = await self._volume.stalls.repeat(partial(self._judge, path, part))
             await self._spend(outcome.blocks)
             if outcome.following <= part.start:
                 return

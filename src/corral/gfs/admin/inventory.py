@@ -57,6 +57,9 @@ class Inventories:
 
     async def take(self) -> tuple[Inventory, set[str]]:
         """Returns the inventory, and those of its paths that every user could list (ACCESS-6). It changes nothing."""
+        return await self._volume.stalls.repeat(self._take)
+
+    async def _take(self) -> tuple[Inventory, set[str]]:
         self._is_whole = True
         images: dict[Place, Image] = {}
         public = set()

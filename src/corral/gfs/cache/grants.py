@@ -11,7 +11,7 @@ The direct threads of a mount have a cache of `admit` (fuse/direct/table.py). A 
 allowing.
 
   GFS-38  No transfer of a grant is under way when a glock is lowered, or when a block of its file is freed or changed
-          through the cache.
+          through the cache. A read that is abandoned does not count, because its data is not used (stalls.py).
   GFS-39  While a grant may be written to, the data cache has no block of its file.
   GFS-143 No other request works on a block of an exclusive range.
 """
@@ -201,7 +201,7 @@ class Grant:
         self.begin(size)
 
     def end(self, size: int) -> None:
-        """Ends a transfer. The device has answered it, so it cannot take effect later."""
+        """Ends a transfer. The device has answered it, or it is an abandoned read, so it cannot take effect later."""
         self.weight -= max(size, WEIGHT_MIN)
         if self.drained and not self.weight:
             _complete(self.drained)
@@ -226,6 +226,7 @@ class Grants:
         self.withdrawals = 0
         self.table: GrantTable | None = None
         self.set_times: Callable[[int], bool] = lambda _number: False  # It returns False if it would have to wait.
+        self.abandon_reads: Callable[[Grant], None] = lambda _grant: None  # The direct loop ends its reads that hang.
         self.owned_until: Callable[[], Instant] = lambda: FOREVER  # The owner record allows writes until then.
         self._world: Final = world
         self.is_written = False  # A write under a grant may be under way, or may begin without `note_write`.

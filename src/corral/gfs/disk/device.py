@@ -63,7 +63,8 @@ class Device:
         self.flushes = 0  # the number of flushes begun
         self.flushed = 0  # the newest flush that has succeeded: everything written before it began is durable
         self._blocks = 0  # the newest known size, because asking for it is a system call
-        self._under_way: list[Instant] = []  # when each transfer began, oldest first
+        self.under_way: list[Instant] = []  # when each transfer began, oldest first
+        self.ended_at: Instant = 0  # when the last transfer ended
         self._written = 0  # writes completed
         self._writes_durable = 0  # the number of writes that a flush has made durable
 
@@ -78,16 +79,17 @@ class Device:
 
     def longest_wait(self) -> Nanoseconds:
         """The age of the oldest transfer that the disk has not completed."""
-        return self.world.now() - self._under_way[0] if self._under_way else 0
+        return self.world.now() - self.under_way[0] if self.under_way else 0
 
     def _begin(self) -> Instant:
         now = self.world.now()
-        self._under_way.append(now)
+        self.under_way.append(now)
         return now
 
     def _end(self, since: Instant, *, is_one_block: bool = False) -> None:
-        self._under_way.remove(since)
-        duration, before = self.world.now() - since, self.round_trip_ns
+        self.under_way.remove(since)
+        self.ended_at = self.world.now()
+        duration, before = self.ended_at - since, self.round_trip_ns
         self.latencies.add(duration)
         if is_one_block:
             self.round_trip_ns = min(duration, before + before // RISE + MICROSECOND) if before else duration

@@ -308,9 +308,10 @@ class Journal:
 
     async def handover(self, glock: Glock) -> None:
         """Prepares a glock for another node. On return, none of its blocks has yet to be committed or written in place,
-        or can be replayed (GFS-8)."""
+        or can be replayed (GFS-8). A block stays in `logged` until its last write has ended. So a glock without any
+        waits for no other job, which may hang."""
         await self._write_ahead(glock)
-        if glock.dirty or glock.logged or self._serving:
+        if glock.dirty or glock.logged:
             await self._request(HANDOVER, glock)
 
     async def share(self, glock: Glock) -> None:
@@ -318,7 +319,7 @@ class Journal:
         can still be replayed, which changes nothing while this node has the glock in SH. `handover` must follow before
         the glock is given up."""
         await self._write_ahead(glock)
-        if glock.dirty or self._serving or self._invisible(glock.logged):
+        if glock.dirty or (glock.logged and (self._serving or self._invisible(glock.logged))):
             await self._request(SHARE, glock)
 
     async def _write_ahead(self, glock: Glock) -> None:

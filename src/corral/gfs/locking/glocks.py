@@ -25,6 +25,7 @@ from corral.base.time import FOREVER, Instant
 from corral.base.world import Timer, World
 from corral.gfs.locking.glock import (
     EX,
+    FAMILY,
     FIRST_WAIT_NS,
     IDLE,
     INODE,
@@ -32,8 +33,10 @@ from corral.gfs.locking.glock import (
     IOPEN,
     JOURNAL,
     NOEXP,
+    NONDISK,
     PATIENT,
     REQUEST,
+    RGRP,
     SH,
     TRY,
     UN,
@@ -42,6 +45,8 @@ from corral.gfs.locking.glock import (
     GlockTable,
     lock_name,
 )
+
+READ_UNDER: Final = (INODE, RGRP, FAMILY, NONDISK)  # The other kinds of glocks protect no block.
 
 # demote(glock, target): writes back and drops what the glock protects, then calls `Glocks.synced` (demotion.py).
 Demote = Callable[[Glock, int], Coroutine[Any, Any, None]]
@@ -65,6 +70,8 @@ class Glocks:
         self.requesting: Callable[[Glock, Request], None] = _ignore  # This may add a value block to a request.
         self.granted: Callable[[Glock, Completion], None] = _ignore  # This is called before a higher mode is used.
         self.removed: Callable[[int], None]  # another node wants to free this inode, which is in use here
+        self.wanted: dict[Glock, None] = {}  # Other nodes have requested these, and cache/stalls.py removes them.
+        self.first_wanted: Callable[[], None] = lambda: None
         self.withdraw: Callable[[str], None]
         self.stopped = False  # the mount has withdrawn or ended: no lock is requested or given up any more
         self.recovering: list[Glock] = []  # requested by recovery, with NOEXP
@@ -329,6 +336,10 @@ class Glocks:
         if glock is None or self.stopped:
             return
         self.table.blocking(self.world.now(), glock, mode)
+        if glock.kind in READ_UNDER:
+            if not self.wanted:
+                self.first_wanted()
+            self.wanted[glock] = None
         if glock.kind == IOPEN and glock.holders > 0 and glock.demote == UN:
             self.removed(glock.number)
         self.pump()

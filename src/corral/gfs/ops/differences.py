@@ -31,6 +31,9 @@ class Differences:
         self._handles: Final = handles
 
     async def difference(self, old: int, new: int, offset: int) -> DifferencePart:
+        return await self._volume.stalls.repeat(lambda: self._difference(old, new, offset))
+
+    async def _difference(self, old: int, new: int, offset: int) -> DifferencePart:
         volume, before, after = self._volume, await self._readable(old), await self._readable(new)
         inodes = {before.number: before, after.number: after}
         held: list[Inode] = []

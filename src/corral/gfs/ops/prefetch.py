@@ -8,8 +8,9 @@ du of GNU sort a large directory, the previous file lies a few blocks before the
 """
 
 from contextlib import suppress
-from typing import Final, final
+from typing import Any, Final, final
 
+from corral.api.stalls import HUNG_NS, Patience
 from corral.gfs.cache.inode import Inode
 from corral.gfs.cache.inodetable import INODES_MAX
 from corral.gfs.disk import format as fmt
@@ -129,9 +130,28 @@ class Prefetch:
         inodes = [inode for inode in inodes if not self.glimpses.is_written_elsewhere(inode.number)]
         requested = [locks.fetch(volume.glock_of(inode), state) for inode in inodes]
         locks.pump()
-        for granted in requested:
-            if granted is not None:
+        await self._wait_granted([granted for granted in requested if granted is not None])
+        await volume.stalls.attempt(self._read_cached(inodes), Patience())
+
+    async def _wait_granted(self, requested: list[Any]) -> None:
+        """Waits at most HUNG_NS. A node whose disk hangs keeps the files that it has changed, and the caller may not
+        need them."""
+
+        def end() -> None:
+            for late in requested:
+                if not late.done():
+                    late.set_result(None)
+
+        timer = self.volume.world.call_at(self.volume.world.now() + HUNG_NS, end)
+        try:
+            for granted in requested:
                 await granted
+        finally:
+            timer.cancel()
+
+    async def _read_cached(self, inodes: list[Inode]) -> None:
+        """Loads those of the inodes whose glocks can be held at once."""
+        volume, locks = self.volume, self.volume.locks
         held = [inode for inode in sorted(inodes, key=_number) if locks.try_hold(inode.glock, SH)]
         try:
             await self._read_clusters([inode for inode in held if not inode.loaded and not self._is_in_memory(inode)])

@@ -56,9 +56,12 @@ class Allocation:
         self._bitmaps = 0  # This is the sum over these groups.
         self._loads_ahead = False
 
-    async def hold_rgrp(self, rgrp: Rgrp, state: int = EX) -> None:
+    async def hold_rgrp(self, rgrp: Rgrp, state: int = EX, *, is_attempt: bool = False) -> None:
         """Holds and loads one group. Raises EIO if its bitmap is damaged, and leaves the group as it is until a repair:
         blocks taken from it could be in use."""
+        if state == SH and not rgrp.loaded and not is_attempt:
+            await self.volume.stalls.repeat(lambda: self.hold_rgrp(rgrp, SH, is_attempt=True))
+            return
         volume = self.volume
         if rgrp.damaged:
             raise OSError(EIO, rgrp.damaged)

@@ -10,7 +10,11 @@ for other requests between two commits.
 
 The periodic commit publishes this slot's changes of the totals when they are due, so that this needs no commit of
 its own. While nothing changes, the journal still gets a header every SIGN_INTERVAL, which shows other machines that
-the filesystem is mounted (tools/inuse.py).
+the filesystem is mounted (tools/inuse.py). Such a header follows the images to their places. A busy journal gets one
+too if it still has a commit of that age, because no glock of its blocks could be given up while the disk hangs.
+
+Invariant GFS-212: a glock can be given up without a write, ten seconds after its last change was committed, unless the
+journal is too busy for its slices.
 """
 
 from collections.abc import Awaitable, Callable, Coroutine
@@ -55,13 +59,14 @@ class PeriodicCommits:
         self._finished_in = 0  # A look has found finished work in this transaction.
         self._sign_timer: Timer | None = None
         self._signed = 0  # the number of commits when the sign timer was set
+        self._sequence = 0  # that of the next commit at the same time
 
     def start(self) -> None:
         """Sets the timer for the next header. It is first called when the mount begins to work."""
         volume = self.volume
         if self._sign_timer is not None:
             self._sign_timer.cancel()
-        self._signed = volume.journal.counts["commits"]
+        self._signed, self._sequence = volume.journal.counts["commits"], volume.journal.sequence
         self._sign_timer = volume.world.call_at(volume.world.now() + SIGN_INTERVAL, self._sign_due)
 
     def begun(self) -> None:
@@ -123,7 +128,8 @@ class PeriodicCommits:
         volume = self.volume
         if volume.refusal is not None:
             return
-        if volume.journal.counts["commits"] == self._signed:
+        commits = volume.journal.commits
+        if volume.journal.counts["commits"] == self._signed or (commits and commits[0].sequence < self._sequence):
             volume.world.spawn(self._sign(), "gfs: show that the journal has an owner")
         else:
             self.start()

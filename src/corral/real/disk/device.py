@@ -196,7 +196,7 @@ class RealDisk:
                 content: bytearray | None = await quick
                 if content is not None:
                     return content
-        read: bytearray = await self._submit(self._ended, self._read, offset, length)
+        read: bytearray = await self._submit(self._read_ended, self._read, offset, length)
         return read
 
     async def read_into(self, offset: int, buffers: Sequence[memoryview]) -> None:
@@ -204,7 +204,7 @@ class RealDisk:
         step = self._step(Write(offset, buffers))
         if offset + step.length > self._size:
             await self._check_end(offset, step.length)
-        await self._submit(self._ended, self._read_step, step)
+        await self._submit(self._read_ended, self._read_step, step)
 
     async def write(self, offset: int, buffers: Sequence[Buffer], *, flush: bool = False) -> None:
         await self.write_in_order((Write(offset, buffers, flush),), always)
@@ -303,6 +303,11 @@ class RealDisk:
             self._quiet.set()
             if self._closed:
                 self._close()
+
+    def _read_ended(self, error: BaseException | None, cancelled: bool) -> None:
+        if cancelled and isinstance(error, OSError):  # No task sees this error, after which the cache may be lost.
+            self.repeating(error)
+        self._ended(error, cancelled)
 
     def _short_read_ended(self, error: BaseException | None, cancelled: bool) -> None:
         if isinstance(error, OSError):

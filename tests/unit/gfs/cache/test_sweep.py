@@ -1,5 +1,6 @@
 """The ranges in which a sweep invalidates a file."""
 
+from functools import partial
 from itertools import pairwise
 
 import pytest
@@ -25,7 +26,7 @@ def test_one_busy_program_costs_few_notifications_and_is_served_in_a_short_range
             await sweep.admit(offset, PAGE)
             served_in.append(ranges[-1])
 
-    sweep = Sweep(world, Kernel(), 1)
+    sweep = Sweep(world, partial(Kernel().invalidate_inode, 1))
     world.spawn(write(), "a program")
     world.run(sweep.run(SIZE))
     world.abandon()

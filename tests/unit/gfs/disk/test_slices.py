@@ -239,7 +239,7 @@ def test_a_hand_over_that_has_written_all_images_needs_no_third_flush(monkeypatc
     history.run(history.change(NUMBERS[:3]))
     history.run(history.device.write(NUMBERS[-1] + 1, [bytes(BLOCK)]))  # File data needs the first flush.
     history.device.round_trip_ns, flushes = slices.QUICK, history.device.flushes
-    history.device._end = lambda since, **_: history.device._under_way.remove(since)  # The disk stays slow.
+    history.device._end = lambda since, **_: history.device.under_way.remove(since)  # The disk stays slow.
     for number in NUMBERS[10:13]:
         history.set(number, 2)
     history.run(history.journal.handover(history.cells[NUMBERS[10]].glock))
@@ -270,7 +270,7 @@ class Crowded(History):
         self.cells |= {number: Cell(number, self.glock) for number in self.many}
         self.run(self.change(self.many))
         self.device.round_trip_ns = 10 * MILLISECOND
-        self.device._end = lambda since, **_: self.device._under_way.remove(since)
+        self.device._end = lambda since, **_: self.device.under_way.remove(since)
         self.delay, self._write, self.disk.write = 10 * MILLISECOND, self.disk.write, self._write_slowly
 
     async def _write_slowly(self, offset, buffers, **named):

@@ -88,23 +88,28 @@ class Holder:
         volume.refuse()
         if part.lock == (INODE, volume.will_keep):
             return None  # A request would wait behind a hold that never ends.
+        outcome, is_known = await volume.stalls.repeat(lambda: self._check_shared(part, flags))
+        if is_known and rewrite and not volume.options.read_only:
+            with await volume.changes.enter():
+                return await self._rewrite(part) or outcome
+        return outcome
+
+    async def _check_shared(self, part: Part, flags: int) -> tuple[Outcome | None, bool]:
+        """Returns the outcome, and whether this mount has one of the bad blocks in memory."""
+        volume = self.volume
         glock = volume.locks.table.get(*part.lock)
         was_unused = glock.state == UN
         try:
             if not await self._hold(glock, SH, flags):
-                return None
+                return None, False
             try:
                 outcome = await self._judge(part, glock)
-                is_known = bool(outcome.faults and outcome.faults.keys() & self._in_memory(glock).keys())
+                return outcome, bool(outcome.faults and outcome.faults.keys() & self._in_memory(glock).keys())
             finally:
                 self._drop(glock, SH)
         finally:
             if was_unused and glock.cached is None and not (glock.forgotten or glock.dirty or glock.logged):
                 volume.locks.discard_idle(glock)
-        if is_known and rewrite and not volume.options.read_only:
-            with await volume.changes.enter():
-                return await self._rewrite(part) or outcome
-        return outcome
 
     def _is_kept(self, glock: Glock) -> bool:
         """Returns whether the mount itself holds this glock in EX, until it ends."""

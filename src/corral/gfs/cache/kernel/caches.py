@@ -15,12 +15,14 @@ The size in a reply to SETATTR always counts. So the glock is kept until the ker
 
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final, final
 
 from corral.api.gfs import INO_MASK, ROOT, Callers, Notifier
 from corral.base.time import MILLISECOND, SECOND
 from corral.base.world import World
 from corral.gfs.cache.inode import Inode
+from corral.gfs.cache.kernel.emptypages import EmptyPages
 from corral.gfs.cache.kernel.filled import FilledPages
 from corral.gfs.cache.kernel.keptnames import LATE, KeptNames
 from corral.gfs.cache.kernel.sweep import Sweep
@@ -51,6 +53,7 @@ class KernelCaches:
         self.notifier = notifier
         self.names: Final = KeptNames(world, self._runnable)
         self.sweeps: Final[dict[int, Sweep]] = {}  # under way, by the number of the inode
+        self.empty_pages: Final = EmptyPages()
         self.waits: Final = KernelWaits(world, locks)
         self._world: Final = world
         self._locks: Final = locks
@@ -195,7 +198,7 @@ class KernelCaches:
                 if passes > PASSES_MAX or is_busy or self.writes_late(inode):
                     known, may_come_late = await self._sweep(inode, notifier)
                 else:
-                    known = await notifier.invalidate_inode(self.ino_of(inode.number))
+                    known = await self.empty_pages.drop_others(notifier, self.ino_of(inode.number))
             await self._locks.wait_drained(glock)
             if view.notifying:
                 await self._notified(inode)
@@ -241,7 +244,8 @@ class KernelCaches:
 
     async def _sweep(self, inode: Inode, notifier: Notifier) -> tuple[bool, bool]:
         """Returns whether the kernel had the inode, and whether it may still write back a copy of a page."""
-        sweep = self.sweeps[inode.number] = Sweep(self._world, notifier, self.ino_of(inode.number))
+        drop = partial(self.empty_pages.drop_others, notifier, self.ino_of(inode.number))
+        sweep = self.sweeps[inode.number] = Sweep(self._world, drop)
         inode.view.sweep_begun()
         try:
             known = await sweep.run(inode.size)

@@ -13,10 +13,10 @@ back: it was there at the beginning, or another request has filled it.
 Invariant GFS-30: programs that keep using a file do not keep another node from getting it.
 """
 
+from collections.abc import Awaitable, Callable
 from mmap import PAGESIZE
 from typing import Any, Final, NamedTuple, final
 
-from corral.api.gfs import Notifier
 from corral.base.time import MILLISECOND
 from corral.base.world import Timer, World
 from corral.gfs.disk.format import BLOCK
@@ -48,10 +48,10 @@ EVERYWHERE: Final = Range(0, 1 << 65)
 class Sweep:
     """Every READ and WRITE through pages that arrives before `end` awaits `admit` first."""
 
-    def __init__(self, world: World, notifier: Notifier, ino: int) -> None:
+    def __init__(self, world: World, drop: Callable[[int, int], Awaitable[bool]]) -> None:
+        """`drop(offset, length)` does what `Notifier.invalidate_inode` does."""
         self._world: Final = world
-        self._notifier: Final = notifier
-        self._ino: Final = ino
+        self._drop: Final = drop
         self._refilled: list[Range] = []  # the ranges of the requests that may have left pages
         self._held: list[tuple[Range, Any]] = []  # requests with their futures
         self._busy = False  # A request has come or was released during the present range.
@@ -60,7 +60,7 @@ class Sweep:
     async def admit(self, offset: int, size: int) -> None:
         self._busy = True
         admitted = self._world.future()
-        self._held.append((Range(offset // PAGE * PAGE, _rounded_up(offset + max(1, size))), admitted))
+        self._held.append((pages_of(offset, size), admitted))
         await admitted
 
     async def run(self, size: int) -> bool:
@@ -91,7 +91,7 @@ class Sweep:
             pages = pages.joined(covered)
         self._watch(pages, 1)
         try:
-            return await self._notifier.invalidate_inode(self._ino, pages.first, pages.end - pages.first)
+            return await self._drop(pages.first, pages.end - pages.first)
         finally:
             if self._timer is not None:
                 self._timer.cancel()
@@ -114,6 +114,11 @@ class Sweep:
                 admitted.set_result(None)
                 released.append(pages)
         return released
+
+
+def pages_of(offset: int, size: int) -> Range:
+    """Returns the bytes of the pages that a request locks."""
+    return Range(offset // PAGE * PAGE, _rounded_up(offset + max(1, size)))
 
 
 def _rounded_up(size: int) -> int:
