@@ -7,7 +7,7 @@ the files, and `doubt` and `late_overlay` look for that before a start (GUEST-4)
 import os
 import re
 from collections import defaultdict, deque
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import cache
 from itertools import islice
@@ -31,6 +31,12 @@ SNAPSHOT_S: Final = 600  # An overlay is created at most this long before the la
 LAG_S: Final = 60  # The time of an overlay with data is at most this much older than that of the disk below it.
 SWITCH_S: Final = 10  # The time of a file, and libvirt's report of a snapshot, may each be some seconds behind.
 EJECT: Final = "eject it with `virsh change-media --eject`"
+
+type Looking = Callable[[str], None]  # A search calls this with each file that another host may hold (searches.py).
+
+
+def _unwatched(_path: str) -> None:
+    """Stands in for `Looking`."""
 
 
 class Behind(NamedTuple):
@@ -244,18 +250,18 @@ def refreshed(definition: Definition) -> Definition:
     return replace(definition, backing=backing)
 
 
-def doubt(definition: Definition, in_use: Collection[str]) -> str:
+def doubt(definition: Definition, in_use: Collection[str], looking: Looking = _unwatched) -> str:
     """Looks in a guest's images for a snapshot or a block commit that is newer than its definition. Returns a sentence
     about the first sign of either, or ""."""
     for path, changed in definition.backing.items():
         if not _is_found(path) or os.stat(path).st_mtime_ns != changed:
             return Obstacle.CHANGED_BACKING.format(path)
-    for path in overlays(definition, in_use):
+    for path in overlays(definition, in_use, looking):
         return Obstacle.NEWER_OVERLAY.format(path)
     return ""
 
 
-def overlays(definition: Definition, in_use: Collection[str]) -> Iterator[str]:
+def overlays(definition: Definition, in_use: Collection[str], looking: Looking = _unwatched) -> Iterator[str]:
     """Yields the files beside the disks of a guest that have one of these disks as their backing file. It leaves out
     the files of backups, and the disks `in_use` of other guests."""
     disks = {os.path.realpath(path) for path in definition.disks.values()}
@@ -264,6 +270,7 @@ def overlays(definition: Definition, in_use: Collection[str]) -> Iterator[str]:
         with os.scandir(directory) as entries:
             others = {entry.path for entry in entries if entry.path not in in_use and entry.is_file()}
         for path in sorted(others - {*definition.backups}):
+            looking(path)
             with suppress(FileNotFoundError):
                 if (below := backing_file(path)) and os.path.realpath(below) in disks:
                     yield path
@@ -275,10 +282,12 @@ def last_in_use(disk: str, guest: Guest, seen: Sighting) -> float:
     return max(guest.recorded_at, seen.at - SWITCH_S) if disk in seen.images else guest.recorded_at
 
 
-def late_overlay(guest: Guest, seen: Sighting, mountpoint: str, in_use: Collection[str]) -> str:
+def late_overlay(
+    guest: Guest, seen: Sighting, mountpoint: str, in_use: Collection[str], looking: Looking = _unwatched
+) -> str:
     """Searches a datastore for an overlay that the guest may have written to after its disks were last recorded.
     Returns a sentence about that overlay, or ""."""
-    for path, disks in late_files(guest, seen, mountpoint, in_use):
+    for path, disks in late_files(guest, seen, mountpoint, in_use, looking):
         with suppress(OSError):
             if (below := backing_file(path)) and any(os.path.samefile(below, each) for each in disks):
                 return Obstacle.NEWER_OVERLAY.format(path)
@@ -286,7 +295,7 @@ def late_overlay(guest: Guest, seen: Sighting, mountpoint: str, in_use: Collecti
 
 
 def late_files(
-    guest: Guest, seen: Sighting, mountpoint: str, in_use: Collection[str]
+    guest: Guest, seen: Sighting, mountpoint: str, in_use: Collection[str], looking: Looking = _unwatched
 ) -> Iterator[tuple[str, list[str]]]:
     """Yields each file on a datastore to which the guest may have switched, with the disks that it may have replaced.
 
@@ -297,6 +306,7 @@ def late_files(
     created = min(written.values(), default=guest.recorded_at) - SNAPSHOT_S
     harmless = (*in_use, *known.backups, *known.running_backup)
     for path in _without(_in_changed_directories(mountpoint, created), harmless):
+        looking(path)
         with suppress(OSError):
             changed = os.path.getmtime(path)
             disks = [disk for disk, at in written.items() if changed >= max(at - LAG_S, last_in_use(disk, guest, seen))]

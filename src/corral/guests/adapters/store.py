@@ -19,6 +19,7 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple, final
 
@@ -26,6 +27,7 @@ import msgspec
 
 from corral import ClusterError
 from corral.guests.adapters import diskcopies, images, needs
+from corral.guests.adapters.searches import Searches
 from corral.guests.adapters.threads import Threads
 from corral.guests.hook import DIRECTORY
 from corral.guests.pure import rules
@@ -115,7 +117,7 @@ class Store:
         self._neighbours: Final[dict[str, set[str]]] = {}
         # Each set of datastores has its own threads, so that one that hangs delays only its own guests.
         self._for_images: Final = defaultdict[frozenset[str], Threads](lambda: Threads(4))
-        self._for_searches: Final = defaultdict[str, Threads](lambda: Threads(4))
+        self._searches: Final = Searches(self._sightings)
         self._for_sighting_of: Final = defaultdict[int, Threads](lambda: Threads(1))
         self._sighted: list[int] = []  # These nodes have a sighting.
         self._compared_at = -math.inf
@@ -303,14 +305,15 @@ class Store:
         Returns a sentence about that file, or "". `seen` is the sighting of the guest's last host."""
         named = await self._named_images(guest, seen) if rules.may_have_unknown_copy(guest, seen) else None
 
-        def find(mountpoint: str) -> str:
-            overlay = images.late_overlay(guest, seen, mountpoint, in_use)
+        def find(mountpoint: str, skipped: Collection[str], looking: images.Looking) -> str:
+            overlay = images.late_overlay(guest, seen, mountpoint, skipped, looking)
+            looking("")
             return overlay if overlay or named is None else diskcopies.late_copy(guest, seen, mountpoint, named)
 
         async def search(mountpoint: str) -> str:
             with suppress(TimeoutError):
                 async with asyncio.timeout(None if places[mountpoint] in guest.definition.datastores else SEARCH_S):
-                    return await self._for_searches[mountpoint](find)(mountpoint)
+                    return await self._searches.run(mountpoint, partial(find, mountpoint), in_use)
             return ""
 
         return max(await asyncio.gather(*map(search, places)), default="")
@@ -319,8 +322,10 @@ class Store:
         """Returns the images that the last read records and the sightings of all hosts name."""
         records = (record for _, record in list(self._cached.values()) if isinstance(record, Guest))
         named = guest.images.union(*(each.images for each in records))
-        sightings = await asyncio.gather(*(self.sighting(node) for node in self._sighted if node != guest.home))
-        return named.union(*(each.unprotected or () for each in (seen, *sightings)))
+        return named.union(*(each.unprotected or () for each in (seen, *await self._sightings(guest.home))))
+
+    async def _sightings(self, except_of: int = 0) -> list[Sighting]:
+        return await asyncio.gather(*(self.sighting(node) for node in self._sighted if node != except_of))
 
     @_for_times
     def refreshed(self, definitions: Sequence[Definition]) -> list[Definition]:
@@ -329,9 +334,8 @@ class Store:
     async def confirmed(self, definition: Definition, in_use: Collection[str]) -> Definition:
         return await self._for_images[frozenset(definition.datastores)](images.confirmed)(definition, in_use)
 
-    @_for_starts
-    def doubt(self, definition: Definition, in_use: Collection[str]) -> str:
-        return images.doubt(definition, in_use)
+    async def doubt(self, definition: Definition, in_use: Collection[str]) -> str:
+        return await self._searches.run("", partial(images.doubt, definition), in_use)
 
     @_for_starts
     def misplaced(self, definition: Definition, places: Mapping[str, str]) -> str:
