@@ -2,12 +2,13 @@
 
 The guest has only its firmware, because a QEMU in a kernel in user mode is too slow for Linux."""
 
+import random
 import re
 import time
 
 from tests.san.stage import Stage
 from tests.support import builds
-from tests.support.san.rig import wait_for
+from tests.support.san.rig import on_each, wait_for
 from tests.support.san.shape import CONTROL, TARGET, address
 from tests.support.san.writers import mountpoint
 
@@ -150,6 +151,58 @@ def paths_lost(stage: Stage) -> None:
     wait_for("the guest on another host", lambda: running_on(stage, *stage.nodes - {old}), 300, pause=1)
     assert not running_on(stage, old)
     _heal(stage, old)
+
+
+def beside_a_host_without_paths(stage: Stage) -> None:
+    """GFS-211: one host loses its paths while it reads the records, and its unprotected guest writes an image beside
+    that of `web`. At random moments, `web` restarts on its own host, the third host makes a snapshot, and the list
+    shows both guests."""
+    rig, lun, home = stage.rig, mountpoint(1), host_of(stage)
+    lost, third = sorted(stage.nodes - {home})
+    mail = XML.replace("web", "mail")
+    rig.run(lost, f'truncate -s 1M {lun}/mail.raw; echo "{mail}" | virsh define /dev/stdin; virsh start mail', 300)
+    rig.run(third, f"mkdir -p {lun}/kept; echo 1 > {lun}/kept/a.raw; corral snapshot create {lun}/kept before", 300)
+    stage.writers.stop()  # Writes that need the resource groups of that host would still wait.
+    stage.corral.wait_for_words(third, "guest list", "^mail +running")
+    rig.run(lost, f"systemd-run --unit reader sh -c 'while sleep 0.2; do cat {lun}/.guests/*-* > /dev/null; done'")
+    time.sleep(12)  # GFS-212
+    stage.may_fail(lost)
+    rig.cut_paths(lost)
+    began = time.time()
+    rig.run(lost, f"systemd-run --collect dd if=/dev/zero of={lun}/mail.raw bs=4k count=1 oflag=direct conv=notrunc")
+
+    def restart() -> None:
+        before, killed = running_on(stage, home)[home], time.time()
+        rig.run(home, f"kill -9 {before}")
+        wait_for("the restart", lambda: running_on(stage, home).get(home, before) != before, 10, pause=0.2)
+        stage.notes.append(f"the guest ran again {time.time() - killed:.1f} s after the kill")
+
+    def snapshot() -> None:
+        rig.run(third, f"corral snapshot create {lun}/kept during")
+
+    def listing() -> None:
+        stage.corral.wait_for_words(home, "guest list", "^mail +paused")
+        stage.corral.wait_for_words(home, "guest list", "^web +running")
+
+    steps = [(step, random.uniform(2, 20)) for step in (restart, snapshot, listing)]
+    stage.notes += [f"{step.__name__} {moment:.1f} s after the cut" for step, moment in steps]
+
+    def play(index: int) -> None:
+        step, moment = steps[index]
+        time.sleep(max(0, began + moment - time.time()))
+        step()
+
+    try:
+        on_each(range(len(steps)), play)
+        assert time.time() - began < stage.corral.timers.disk_timeout, "the steps may have waited for the mount's end"
+    finally:
+        rig.heal()
+        rig.attempt(lost, "systemctl stop reader; systemctl reset-failed reader")
+        stage.corral.wait_served(lost)
+        rig.attempt(lost, "virsh destroy mail; virsh undefine mail")
+        stage.writers.resume()
+    rig.run(third, f"for name in before during; do corral snapshot delete --yes {lun}/kept $name; done", 300)
+    rig.run(third, f"rm -r {lun}/kept {lun}/mail.raw")
 
 
 def restarts(stage: Stage) -> None:

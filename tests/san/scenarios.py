@@ -99,6 +99,7 @@ STORIES: Final = {
     "host-isolated": guests.isolated,
     "keeper-hangs": guests.keeper_hangs,
     "host-without-paths": guests.paths_lost,
+    "beside-no-paths": guests.beside_a_host_without_paths,
     "outages": guests.outages,
     "switch-reboots": guests.switch_reboots,
     "restarts": guests.restarts,
@@ -137,7 +138,7 @@ PLAN: Final = {
     PROXMOX: ("weekly-jobs health catch-up majority-lost", "", ""),
     GUESTS: (
         "own-network host-reboots switch-reboots host-isolated restarts keeper-hangs outages host-without-paths "
-        "host-lost",
+        "beside-no-paths host-lost",
         "",
         "",
     ),
