@@ -31,7 +31,7 @@ from corral.localcluster.mounts import Mounts
 from corral.localcluster.status import LocalStatus, local_status
 from corral.localcluster.underlay import Underlay
 from corral.mount import processes
-from corral.mount.control import Progress
+from corral.mount.control import Progress, out_of_login
 from corral.real.atomic import write_file
 from corral.real.proc.procfs import fields_of
 
@@ -180,7 +180,7 @@ class LocalCluster:
 
     def _spawn(self, node: NodeId, files: NodeFiles) -> None:
         argv = [
-            *self._enter(node), sys.executable, "-m", "corral.corrald",
+            *out_of_login(), *self._enter(node), sys.executable, "-m", "corral.corrald",
             "--config", str(self.layout.config), "--node", str(node),
             "--state", str(files.state), "--socket", str(files.socket),
         ]  # fmt: skip

@@ -48,6 +48,19 @@ def silent(_sentence: str) -> None:
     pass
 
 
+def _in_foreground(socket: str, device: Path, mountpoint: Path, options: str) -> list[str]:
+    return [
+        sys.executable, "-m", "corral.cli.main", *(["--socket", socket] if socket else []), "gfs", "mount",
+        str(device), str(mountpoint), "--foreground", *(["-o", options] if options else []),
+    ]  # fmt: skip
+
+
+def leave_login(socket: str, device: Path, mountpoint: Path, options: str, progress: Progress) -> None:
+    """In a login of root, replaces this process with the same mount in a scope (HOST-1). Its pid and terminal stay."""
+    if enter := out_of_login(progress):
+        os.execvp(enter[0], [*enter, *_in_foreground(socket, device, mountpoint, options)])
+
+
 def start_mount(
     socket: str,
     device: Path,
@@ -61,10 +74,7 @@ def start_mount(
 ) -> None:
     """Returns when it is mounted, however long the cluster needs to become active. Raises ClusterError with the last
     message of the mount's process. `socket` is empty for a mount without a cluster."""
-    argv = [
-        *enter, sys.executable, "-m", "corral.cli.main", *(["--socket", socket] if socket else []), "gfs", "mount",
-        str(device), str(mountpoint), "--foreground", "--await-confirmation", *(["-o", options] if options else []),
-    ]  # fmt: skip
+    argv = [*enter, *_in_foreground(socket, device, mountpoint, options), "--await-confirmation"]
     if log.exists():  # it may have the reason why the mount before has ended; a caller may have locked this file
         with contextlib.suppress(OSError):  # a full disk must not prevent the mount
             write_file(log.with_name(f"{log.name}.1"), log.read_bytes(), 0o600, durable=False)
@@ -226,6 +236,11 @@ def scope(progress: Progress) -> tuple[str, ...]:
             "programs then get errors; to avoid that, unmount it and start its mount unit with `systemctl start`"
         )
         return ()
+
+
+def out_of_login(progress: Progress = silent) -> tuple[str, ...]:
+    """Works like `scope` for a process that may stay in a service, but for which the sync of a suspend can wait."""
+    return scope(progress) if scopes.is_in_login() else ()
 
 
 def _wait_answering(socket: str) -> None:

@@ -3,26 +3,41 @@
 import asyncio
 import os
 import signal
+import sys
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from click.testing import CliRunner
 
+from corral.cli.gfs import commands
+from corral.cli.main import main as corral
 from corral.corrald import restarting
-from corral.mount import callers, control
+from corral.localcluster.cluster import LocalCluster
+from corral.localcluster.layout import Layout, make
+from corral.mount import callers, control, processes
+from corral.mount.options import parse
 from corral.real import run as running
 from corral.real.proc import scopes
 from corral.real.world import RealWorld
 from tests.support.plants.beside import caught_by
 
+LOGIN = "/user.slice/user-0.slice/session-1.scope"
+SERVICE = "/system.slice/backup.service"
 
-def started_with(tmp_path: Path, patch: pytest.MonkeyPatch, systemd_run: str) -> tuple[list[str], list[str]]:
-    """Returns the beginning of a mount's command line and the warnings, if systemd-run is this script."""
+
+def started_with(
+    tmp_path: Path, patch: pytest.MonkeyPatch, systemd_run: str, group: str = LOGIN, private: tuple[str, ...] = ()
+) -> tuple[list[str], list[str]]:
+    """Returns the beginning of a mount's command line and the warnings, if systemd-run is this script. The caller is in
+    that cgroup, and has these namespaces of its own."""
+    (tmp_path / "cgroup").write_text(f"0::{group}\n")
+    patch.setattr(scopes, "CGROUP", tmp_path / "cgroup")
     (tmp_path / "systemd-run").write_text(f"#!/bin/sh\n{systemd_run}\n")
     (tmp_path / "systemd-run").chmod(0o755)
     patch.setenv("PATH", str(tmp_path))
     patch.setattr(scopes, "are_available", lambda: True)
-    patch.setattr(scopes, "_shares_mounts_with_systemd", lambda: True)
+    patch.setattr(scopes, "_shares_with_systemd", lambda namespace: namespace not in private)
     enter: list[str] = []
     warnings: list[str] = []
     patch.setattr(control, "start_mount", lambda *_, **named: enter.extend(named["enter"]))
@@ -39,6 +54,41 @@ def test_a_mount_gets_a_scope_from_each_version_of_systemd(tmp_path: Path, monke
 @caught_by("HOST-1", test_a_mount_gets_a_scope_from_each_version_of_systemd)
 def test_plant_a_mount_stays_in_its_login(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(scopes, "_is_in_mount_unit", lambda: True)
+
+
+@pytest.mark.parametrize(
+    ("group", "private", "in_background", "in_foreground"),
+    [
+        (LOGIN, (), True, True),
+        (LOGIN, ("mnt",), True, True),
+        (LOGIN, ("mnt", "pid"), False, False),
+        (SERVICE, (), True, False),
+        (SERVICE, ("mnt",), False, False),
+        (LOGIN + SERVICE, (), True, False),
+    ],
+)
+def test_no_mount_stays_where_a_suspend_freezes_it(tmp_path, monkeypatch, group, private, in_background, in_foreground):
+    enter, _ = started_with(tmp_path, monkeypatch, "", group, private)
+    assert bool(enter) == in_background, "HOST-1"
+    ran: list[list[str]] = []
+    monkeypatch.setattr(os, "execvp", lambda _, argv: ran.append(argv))
+    monkeypatch.setattr(commands.mountprocess, "main", lambda *_, **__: None)
+    words = ["mount", str(tmp_path / "disk"), str(tmp_path), "--foreground", "-o", str(parse(["noexec"]))]
+    done = CliRunner().invoke(corral, ["--socket", "/run/other.sock", "gfs", *words], catch_exceptions=False)
+    assert done.exit_code == 0, done.output
+    again = [sys.executable, "-m", "corral.cli.main", "--socket", "/run/other.sock", "gfs", *words]
+    assert ran == [[*enter, *again]] * in_foreground, "HOST-1"
+
+
+@pytest.mark.parametrize("group", [LOGIN, SERVICE])
+def test_the_corrald_of_a_local_cluster_leaves_a_login(tmp_path, monkeypatch, group):
+    """A mount with unsynced changes waits for its lease, so a frozen corrald holds the sync of a suspend too."""
+    enter, _ = started_with(tmp_path, monkeypatch, "", group)
+    ran: list[list[str]] = []
+    monkeypatch.setattr(processes, "spawn", lambda argv, **_: ran.append(argv))
+    layout = Layout(tmp_path / "c")
+    LocalCluster(layout, make(layout, 1), control.silent)._spawn(1, layout.node(1))
+    assert [argv[: argv.index(sys.executable)] for argv in ran] == [enter if group == LOGIN else []]
 
 
 def test_a_mount_without_a_scope_starts_with_a_warning(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -159,6 +159,8 @@ def mount(
     elif foreground:
         if await_confirmation:
             callers.end_unless_confirmed()
+        else:
+            mounts.leave_login(socket, device.absolute(), Path(where), str(chosen), tell)
         mounts.refuse_waiting(Path(where))
         mountprocess.main(socket, str(device.absolute()), where, chosen, has_starter=await_confirmation)
     elif not mounts.await_waiting(socket, device.absolute(), Path(where), str(chosen), tell):

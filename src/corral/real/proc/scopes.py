@@ -1,8 +1,8 @@
 """Gives the processes of a mount a unit of systemd of their own.
 
 HOST-1  A mount in the background does not belong to the login or the service that made it. systemd ends those
-        whatever uses the mount, and the logins first at a shutdown. It also freezes the logins before a suspend, whose
-        sync(2) would then wait for the mount for ever.
+        whatever uses the mount, and the logins first at a shutdown. No mount of root stays in a login, because systemd
+        freezes the logins before a suspend, whose sync(2) would then wait for the mount for ever.
 """
 
 import os
@@ -19,6 +19,7 @@ SCOPE: Final = (
 )  # fmt: skip
 LITERAL: Final = "--expand-environment=no"  # Before version 254, systemd-run lacks this option, and expands nothing.
 TRIAL_SECONDS: Final = 60
+CGROUP: Final = Path("/proc/self/cgroup")
 
 
 class NoScope(Exception):
@@ -32,9 +33,9 @@ def are_available() -> bool:
 def for_mount() -> tuple[str, ...]:
     """Returns the beginning of a command line that replaces itself with the rest, in a new scope. Raises NoScope.
 
-    It is empty in a mount unit, which systemd stops by an unmount. It is also empty in a private mount namespace,
-    because the mount would keep that namespace for ever after the end of its only users."""
-    if not are_available() or _is_in_mount_unit() or not _shares_mounts_with_systemd():
+    It is empty in a mount unit, which systemd stops by an unmount. It is also empty in the private mount namespace of
+    a service, because the mount would keep that namespace for ever after the end of its only users."""
+    if not are_available() or _is_in_mount_unit() or not (_shares_with_systemd("mnt") or is_in_login()):
         return ()
     for scope in ((*SCOPE, LITERAL), SCOPE):
         try:
@@ -48,13 +49,24 @@ def for_mount() -> tuple[str, ...]:
     raise NoScope(trial.stderr.decode(errors="replace").strip())
 
 
+def is_in_login() -> bool:
+    """Returns whether this process is in user.slice. In another pid namespace, systemd would misread its pid.
+    The systemd of a container can be in that slice itself, and then makes its scopes there too."""
+    is_inside = any(b":/user.slice/" in line and b"/system.slice/" not in line for line in _groups())
+    return is_inside and _shares_with_systemd("pid")
+
+
 def _is_in_mount_unit() -> bool:
-    with suppress(OSError):
-        return any(line.endswith(b".mount") for line in Path("/proc/self/cgroup").read_bytes().splitlines())
-    return False
+    return any(line.endswith(b".mount") for line in _groups())
 
 
-def _shares_mounts_with_systemd() -> bool:
+def _groups() -> list[bytes]:
     with suppress(OSError):
-        return os.path.samefile("/proc/self/ns/mnt", "/proc/1/ns/mnt")
+        return CGROUP.read_bytes().splitlines()
+    return []
+
+
+def _shares_with_systemd(namespace: str) -> bool:
+    with suppress(OSError):
+        return os.path.samefile(f"/proc/self/ns/{namespace}", f"/proc/1/ns/{namespace}")
     return False
