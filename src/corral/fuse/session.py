@@ -152,7 +152,8 @@ class Session:
     def is_busy(self) -> bool:
         """Returns whether the session has work besides its waiting requests."""
         is_holding = self._held is not None and bool(self._held.replies)
-        return bool(self._background or self._forgetting) or is_holding or self._is_replying
+        is_transferring = self._direct is not None and self._direct.is_busy
+        return bool(self._background or self._forgetting) or is_holding or is_transferring or self._is_replying
 
     @property
     def _is_replying(self) -> bool:

@@ -8,6 +8,7 @@ from unittest import mock
 import pytest
 
 from corral.base.time import SECOND
+from corral.fuse import protocol as p
 from corral.fuse.direct.loop import DirectLoop
 from corral.fuse.repeats import Repeats
 from corral.gfs.cache.kernel.emptypages import EmptyPages
@@ -17,6 +18,7 @@ from corral.gfs.space.commits import PeriodicCommits
 from tests.simulator import harness
 from tests.simulator.disk import DiskRead
 from tests.simulator.kernel import PAGE
+from tests.support.engines.direct_pump import PASSED_ON, SimulatedPump
 from tests.support.forms import sized
 from tests.support.mounts.files import DEVICE
 from tests.support.mounts.stalls import BLOCKS, READER, SETTLED_S, block_of, check_block, stalls, started
@@ -135,6 +137,25 @@ async def test_a_sync_gives_way_while_it_reads_the_dinode(cluster):
     cluster.sim.disks[DEVICE].end_outage(outage)
     await syncing
     assert (await calls.fstat(opened)).mode & 0o777 == 0o640
+
+
+@story
+async def test_a_restart_waits_for_an_abandoned_direct_read(cluster):
+    """Only its slot has that request, so the next process would never answer it."""
+    await cluster.write(cluster.writers[1], 0, 0, BLOCKS, os.O_CREAT)
+    calls, server = cluster.calls(READER), cluster.points[READER].kernel.server
+    opened = await calls.open("/shared/0.raw", os.O_DIRECT)
+    await calls.pread(opened, PAGE, 0)
+    pump = SimulatedPump(server.process.world, server.native.filesystem)
+    outage = cluster.silence()
+    reading = asyncio.ensure_future(server.process.call(pump.call(p.READ, opened.handle, 0, PAGE)))
+    await asyncio.sleep(0.1)
+    await cluster.write(cluster.writers[1], 0, 0, 1)
+    with mock.patch.object(server.session, "_direct", pump.loop):
+        assert server.session.is_busy
+        cluster.sim.disks[DEVICE].end_outage(outage)
+        assert await reading is PASSED_ON
+        assert not server.session.is_busy
 
 
 @story

@@ -174,7 +174,7 @@ class Server:
         self, world: World, participant: Participant, native: NativeMount, backlog: list[bytes], withdrawn: Any
     ) -> str:
         point, kernel = self.point, self.point.kernel
-        session = SimSession(
+        session = self.session = SimSession(
             kernel, self.process, native.filesystem, self.notifier, ledger=self.ledger, may_reply=participant.may_act,
             abort=self._abort,
         )  # fmt: skip

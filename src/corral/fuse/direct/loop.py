@@ -142,7 +142,12 @@ class DirectLoop:
     @property
     def has_grants(self) -> bool:
         """A withdrawn grant counts until it is drained, because the threads cannot end beside a transfer."""
-        return (bool(self._granted) or self._under_way > 0) and not self._is_closed and not self.off_because
+        return (bool(self._granted) or self.is_busy) and not self._is_closed and not self.off_because
+
+    @property
+    def is_busy(self) -> bool:
+        """Returns whether a slot has a request without a reply. An abandoned read keeps its slot without a grant."""
+        return self._under_way > 0
 
     def count_writes(self) -> tuple[int, int]:
         """Returns the number of writes that the disk has completed into its cache, and of those that a flush of the
