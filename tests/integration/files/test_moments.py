@@ -10,8 +10,11 @@ from itertools import count
 from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
 
 import corral
+from corral.cli.main import main
+from corral.snapshots import directories
 from tests.integration.commands import command
 from tests.support.forms import sized
 from tests.support.real.directio import MIB, PAGE, opened, write_direct
@@ -104,3 +107,41 @@ def test_a_program_finishes_its_clones_only_in_the_expected_directory(mounted):
         assert corral.Clone.finish_together([clone], {}) == [(top / "image").stat().st_mtime_ns]
         assert clone.keep() == MIB
     assert (mounted.mount(2) / "clone").read_bytes() == b"1" * MIB
+
+
+def test_a_snapshot_that_reaches_its_time_limit_names_the_host_of_the_writers(mounted, monkeypatch):
+    def finish_together(*_):
+        raise corral.TimedOut("the clone of image has kept writers waiting for 2 s")
+
+    (top := mounted.mount(1) / "slow").mkdir()
+    (top / "image").write_bytes(b"1" * MIB)
+    monkeypatch.setattr(corral.Clone, "finish_together", finish_together)
+    words = "--socket", str(mounted.layout.node(1).socket), "snapshot"
+    with (mounted.mount(2) / "slow/image").open("r+b"):
+        done = CliRunner().invoke(main, [*words, "create", str(top)])
+    assert done.exit_code == 1
+    assert "no snapshot; run the command on the host of the writers (the files are open on node2)" in done.stderr
+    assert json.loads(command(*words, "list", "--json", "--quick", str(top)).stdout)["snapshots"] == []
+
+
+def test_a_file_that_is_away_for_a_moment_is_in_the_snapshot(mounted, monkeypatch):
+    """The listing has its name, and the file is back when the mount compares the directory with that listing."""
+
+    def lstat(path):
+        if path == top / "image" and away:
+            raise away.pop()
+        return real_lstat(path)
+
+    (top := mounted.mount(1) / "blinking").mkdir()
+    (top / "image").write_bytes(b"1")
+    (top / "other").write_bytes(b"2")
+    subject, real_lstat = directories.subject_of(str(top), {"data": str(mounted.mount(1))}), Path.lstat
+    away = [FileNotFoundError()] * 3  # The third inventory is the first one for the hold.
+    monkeypatch.setattr(Path, "lstat", lstat)
+    try:
+        directories.create(subject, "one", None, "", "")
+    finally:
+        subject.unlock()
+    (manifest,) = subject.listing().snapshots
+    assert not away
+    assert [each.path for each in manifest.items] == ["image", "other"]
