@@ -17,6 +17,7 @@ from corral.base.ids import NodeId
 from corral.config.datastores import DatastoreConfig
 from corral.config.schema import ClusterConfig
 from corral.fuse.mounttable import SUBTYPE, unescape
+from corral.real.paths import exists
 
 FSTAB: Final = Path("/etc/fstab")
 NO_MOUNT: Final = Path("/etc/corral/no-mount")  # A host with this file mounts no datastore.
@@ -93,7 +94,7 @@ def stopped_entries(text: str) -> Iterator[Entry]:
 def datastores_of(config: ClusterConfig, node: NodeId) -> Sequence[DatastoreConfig]:
     """Returns the datastores that this machine must have in /etc/fstab."""
     mounts = any(each.id == node and not each.witness for each in config.nodes)
-    return config.datastores if config.datastores and mounts and not NO_MOUNT.exists() else ()
+    return config.datastores if config.datastores and mounts and not exists(NO_MOUNT) else ()
 
 
 def mark_of(datastore: DatastoreConfig) -> str:

@@ -227,5 +227,3 @@ class Files:
             work.close()
             raise
         return await gate.guarded(work)
-
-    told = guarded  # the released name

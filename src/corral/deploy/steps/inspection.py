@@ -17,6 +17,7 @@ from corral.deploy.facts import Facts, mount_problems
 from corral.fence.key import Key, cluster_tag
 from corral.real.disk.blockdevices import device_number
 from corral.real.installation import DEFAULT_SOCKET, local_node_of
+from corral.real.paths import exists
 lazy from corral.corrald import fstab
 lazy from corral.deploy.adapters import platforms, probe
 lazy from corral.deploy.disks import check, reservations
@@ -43,7 +44,7 @@ def disk_timeout_of(config: ClusterConfig) -> float:
 
 
 def mounts_datastores(socket: str) -> bool:
-    return socket != DEFAULT_SOCKET or not fstab.NO_MOUNT.exists()
+    return socket != DEFAULT_SOCKET or not exists(fstab.NO_MOUNT)
 
 
 def inspect(socket: str, datastore: DatastoreConfig, disk_timeout: float) -> Inspection:
