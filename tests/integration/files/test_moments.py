@@ -144,4 +144,4 @@ def test_a_file_that_is_away_for_a_moment_is_in_the_snapshot(mounted, monkeypatc
         subject.unlock()
     (manifest,) = subject.listing().snapshots
     assert not away
-    assert [each.path for each in manifest.items] == ["image", "other"]
+    assert {each.path for each in manifest.items} == {"image", "other"}

@@ -25,6 +25,8 @@ from tests.support.mounts.stalls import BLOCKS, READER, SETTLED_S, block_of, che
 from tests.support.plants.beside import caught_by
 from tests.support.plants.source import rewrite
 
+pytestmark = pytest.mark.interpreted  # The simulated mounts derive a class from the session.
+
 
 def on_seed(seed):
     return lambda: harness.run(seed, partial(stalls, episodes=1))
