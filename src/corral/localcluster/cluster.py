@@ -41,6 +41,7 @@ STARTS: Final = 10  # attempts to start a node that is killed during its start
 LONG_SECONDS: Final = 10.0  # a command says why it takes longer
 FILE_SECONDS: Final = 30.0  # A corrald writes a changed configuration within this time.
 KILLED_SECONDS: Final = 60.0  # A killed process cannot end while it waits for a disk.
+SWEEP_SECONDS: Final = 2.0  # A participant has this time to end after its corrald.
 POLL_SECONDS: Final = 0.05
 ANSWER_SECONDS: Final = 1.0
 SPARE_JOURNALS: Final = 3
@@ -194,6 +195,8 @@ class LocalCluster:
         if corrald is not None:
             processes.end([corrald], grace=4 * self.config.recover_ns / 1e9)
             self.require_ended(node, corrald)
+            # A program that tries to connect again is listed until it has noticed this end, and must not be swept.
+            processes.wait_gone(self.participants(node), SWEEP_SECONDS, lambda each: each in self.participants(node))
         self._sweep(node)
         self._refuse_left([node])
 
@@ -254,7 +257,7 @@ class LocalCluster:
 
     def _sweep(self, node: NodeId) -> None:
         """Removes everything that may have outlived its corrald: participants, a dead mount, the socket files."""
-        processes.end(self.participants(node), grace=2.0)
+        processes.end(self.participants(node), grace=SWEEP_SECONDS)
         for mounts in self.mounts_of(node):
             mounts.clear_dead(node)
         files = self.files(node)

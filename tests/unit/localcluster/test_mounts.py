@@ -1,6 +1,8 @@
 """`up`, `down` and `status` report what this machine cannot mount, cannot store, or has left mounted."""
 
 import shutil
+import subprocess
+import threading
 from types import SimpleNamespace
 
 import pytest
@@ -15,6 +17,7 @@ from corral.ipc.condition import MountState
 from corral.localcluster import mounts, status
 from corral.localcluster.cluster import LocalCluster
 from corral.localcluster.layout import Layout, make
+from corral.real.proc.process import boot_id, start_time
 
 
 @pytest.fixture
@@ -71,3 +74,17 @@ def test_the_mount_of_a_killed_node_is_known_to_be_dead(cluster, table, monkeypa
     monkeypatch.setattr(status, "is_dead", lambda _: True)
     (mount,) = cluster.survey().without_corrald[1]
     assert (mount.state, mount.mountpoint) == (MountState.DEAD, table[0].path)
+
+
+def test_a_stop_spares_a_program_that_is_just_giving_up_its_connection(cluster):
+    """It is in the list of the participants until it has noticed the end of its corrald."""
+    files = cluster.files(1)
+    files.state.mkdir(parents=True, exist_ok=True)
+    with subprocess.Popen(["sleep", "60"]) as corrald, subprocess.Popen(["sleep", "60"]) as program:
+        for path, child in ((files.pid, corrald), (files.participants, program)):
+            path.write_text(f"{child.pid} {start_time(child.pid)} {boot_id()}\n")
+        threading.Timer(0.2, files.participants.write_text, [""]).start()
+        cluster.stop(1)
+        has_ended = program.poll() is not None
+        program.kill()
+    assert not has_ended
