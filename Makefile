@@ -45,7 +45,7 @@ PROCESSES := tests/integration tests/released tests/linear tests/conformance tes
 KERNELS := tests/oracle tests/tipc tests/guestmount
 ENGINES := tests $(patsubst %,--ignore %,$(PROCESSES) $(KERNELS) tests/installed tests/san)
 PYTEST := $(BIN)/pytest --durations 10
-# In continuous integration, `test-wheel` runs the slow tests with the marker `wheel`.
+# In continuous integration, `test-wheel` runs the tests with the marker `wheel`, and no other target repeats them.
 NOT_WHEEL := $(if $(filter true,$(CI)), and not wheel)
 
 unit: $(STAMP)  ## unit tests, scenarios, and the public surface against the released one
@@ -63,11 +63,11 @@ test-changed: $(STAMP)  ## what a change must pass: the tests that it can affect
 # Real nodes often wait, so the other tests run at the same time, with a lower priority. Their output comes at their end.
 test-engines: LOG := $(VENV)/test-engines.log
 test-engines: $(STAMP)
-	@nice $(PYTEST) -n 2 --dist worksteal -m "not slow" $(ENGINES) > $(LOG) 2>&1; \
+	@nice $(PYTEST) -n 2 --dist worksteal -m "not slow$(NOT_WHEEL)" $(ENGINES) > $(LOG) 2>&1; \
 	status=$$?; cat $(LOG); exit $$status
 
 test-nodes: $(STAMP)
-	$(PYTEST) -n 3 --dist loadfile --no-loadscope-reorder -m "not slow" $(PROCESSES) $(KERNELS)
+	$(PYTEST) -n 3 --dist loadfile --no-loadscope-reorder -m "not slow$(NOT_WHEEL)" $(PROCESSES) $(KERNELS)
 
 test-slow: $(STAMP)  ## the slow tests of the engines: simulations, planted bugs, fuzzing, costs
 	$(PYTEST) -n 2 --dist worksteal --timeout 3600 -m "slow$(NOT_WHEEL)" $(ENGINES)
@@ -105,7 +105,7 @@ test-san-kernel: $(STAMP)  ## the tests of coherence between mounts on the Linux
 
 test-tools:  ## install every package that a test or the site needs (root; for a machine that only runs tests)
 	.ci/install system-packages.txt .ci/packages.txt
-	$(MAKE) --no-print-directory install $(VENV)/.docs
+	PIP_COMPILE=0 $(MAKE) --no-print-directory install $(VENV)/.docs
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile pandas pyarrow libvirt-python
 
 stories: $(STAMP)  ## real processes and mounts under faults, and broken networks (namespaces)

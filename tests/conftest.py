@@ -70,7 +70,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "plant: plants a bug that one test must catch; `make plants` runs it")
     config.addinivalue_line("markers", "rare: has real processes, and takes too long for continuous integration")
-    config.addinivalue_line("markers", "wheel: is slow, and `make test-wheel` runs it; it is set automatically")
+    config.addinivalue_line("markers", "wheel: continuous integration runs it only with the wheel; set automatically")
     config.addinivalue_line("markers", "processes: has real processes; this marker is set automatically")
     config.addinivalue_line("markers", "real_starts: each daemon starts in a new Python instead of a fork")
     if config.option.durations is not None:

@@ -1,4 +1,4 @@
-"""The steps of snapshots.py, protected.py and moves.py on one set of hosts, whose start takes as long as several steps.
+"""The steps of snapshots.py and moves.py on one set of hosts, whose start takes as long as several steps.
 
 python -m tests.integration.guest_stories DIRECTORY
 """
@@ -26,4 +26,4 @@ def clear(hosts):
 
 
 if __name__ == "__main__":
-    protected.play(sys.argv[1], (*snapshots.STEPS, clear, *protected.STEPS, clear, *moves.STEPS))
+    protected.play(sys.argv[1], (*snapshots.STEPS, clear, *moves.STEPS))

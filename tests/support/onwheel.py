@@ -1,4 +1,4 @@
-"""The places of the tests of `make test-wheel`. Slow ones that need no run with the sources get the marker `wheel`."""
+"""The places of the tests of `make test-wheel`. Those that need no run with the sources get the marker `wheel`."""
 
 import pytest
 
@@ -21,5 +21,5 @@ LEFT_OUT = tuple(f"tests/sim/engines/test_{name}" for name in ("guest", "stopped
 def is_chosen(item: pytest.Item) -> bool:
     """A patch of a compiled constant has no effect, so a test with `monkeypatch` could pass and show nothing."""
     may_patch = item.get_closest_marker("interpreted") or "monkeypatch" in item.fixturenames
-    is_there = item.nodeid.startswith(ENGINES + SLOW_UNITS) and not item.nodeid.startswith(LEFT_OUT)
-    return bool(item.get_closest_marker("slow")) and is_there and not may_patch
+    places = ENGINES + (SLOW_UNITS if item.get_closest_marker("slow") else NODES)
+    return item.nodeid.startswith(places) and not item.nodeid.startswith(LEFT_OUT) and not may_patch

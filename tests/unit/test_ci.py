@@ -44,7 +44,7 @@ def collected(*selections: list[str]) -> list[Counter[str]]:
 
 @pytest.mark.slow
 def test_the_steps_run_each_test_once() -> None:
-    """`make test-rare` has the rest. The wheel also repeats quick tests."""
+    """`make test-rare` has the rest. The wheel also repeats the quick tests that patch something."""
     commands = run("make", "--file", "Makefile", "--dry-run", *STEPS, "test-rare", CI="true")
     assert commands.returncode == 0, commands.stderr
     selections = re.findall(r"\.venv/bin/pytest ([^>;\n]*)", commands.stdout)

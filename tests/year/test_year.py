@@ -10,6 +10,7 @@ SEED = 1
 
 
 @pytest.mark.slow
+@pytest.mark.rare
 @pytest.mark.root
 @pytest.mark.fuse
 def test_nothing_is_lost_in_four_rounds(tmp_path):

@@ -29,6 +29,7 @@ INTERRUPTIONS = [
 ]
 
 
+@pytest.mark.rare
 def test_without_fuse_the_same_is_done_through_the_library() -> None:
     done = subprocess.run(
         [sys.executable, "-m", "corral.cli.main", "demo", "--no-fuse", "--quick", "--json"],

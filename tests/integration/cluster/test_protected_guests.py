@@ -9,6 +9,10 @@ pytestmark = MARKS
 
 
 @pytest.mark.skipif(not DRIVER, reason="needs chromium-driver")
-@pytest.mark.timeout(2400)
-def test_commands_faults_snapshots_and_moves():
+def test_commands_and_faults():
+    play("tests.integration.protected")
+
+
+@pytest.mark.rare
+def test_snapshots_and_moves():
     play("tests.integration.guest_stories")

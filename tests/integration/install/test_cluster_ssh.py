@@ -33,6 +33,7 @@ with corral.sync.connect() as cluster, cluster.lockspace("tokens").lock("one") a
 
 pytestmark = [
     pytest.mark.slow,
+    pytest.mark.rare,
     pytest.mark.root,
     pytest.mark.fuse,
     pytest.mark.skipif(bool(machines.missing()), reason=machines.missing() or "none"),

@@ -1,6 +1,7 @@
 """Restarts, crashes, stops and `corral upgrade` on three machines with systemd, whose mounts come from /etc/fstab.
 
-The commands are those of docs/operate/upgrade.md and docs/operate/start-and-stop.md. The tests build on each other."""
+The commands are those of docs/operate/upgrade.md and docs/operate/start-and-stop.md. The tests build on each other,
+but those with the marker `rare` need none of the others."""
 
 import re
 import shutil
@@ -115,6 +116,7 @@ def test_the_mount_point_outlives_a_crash_of_corrald(cluster: Cluster) -> None:
     cluster.start_writer("beta")
 
 
+@pytest.mark.rare
 def test_an_upgrade_does_not_restart_a_node_whose_new_version_would_not_start(cluster: Cluster) -> None:
     before = [cluster.incarnation(name) for name in NAMES]
     done = cluster.corral("upgrade", cluster.tree("broken", corrald_main="raise SystemExit('planted')"))
@@ -126,6 +128,7 @@ def test_an_upgrade_does_not_restart_a_node_whose_new_version_would_not_start(cl
     cluster.goes_on(*NAMES)
 
 
+@pytest.mark.rare
 def test_a_node_returns_to_its_former_version_if_its_mount_does_not_start(cluster: Cluster) -> None:
     before = [cluster.incarnation(name) for name in NAMES[1:]]
     planted = "import sys\nif 'corral.mount.successor' in sys.orig_argv: raise SystemExit('planted')"
@@ -138,6 +141,7 @@ def test_a_node_returns_to_its_former_version_if_its_mount_does_not_start(cluste
     cluster.wait_healthy()
 
 
+@pytest.mark.rare
 def test_a_node_whose_corrald_does_not_start_returns_without_the_command(cluster: Cluster) -> None:
     before = cluster.incarnation("alpha")
     tree = cluster.tree("crashing", corrald_main="if '--check' not in sys.argv: raise SystemExit('planted')")
@@ -155,6 +159,7 @@ def test_a_node_whose_corrald_does_not_start_returns_without_the_command(cluster
 
 
 @pytest.mark.skipif(not POSTGRES or not shutil.which("qemu-system-x86_64"), reason="needs PostgreSQL and QEMU")
+@pytest.mark.rare
 def test_an_upgrade_takes_one_node_after_the_other_under_running_programs(cluster: Cluster) -> None:
     """A guest runs on the last machine, and a standby on gamma tries to lock its image. PostgreSQL runs on beta."""
     with (
@@ -172,6 +177,7 @@ def test_an_upgrade_takes_one_node_after_the_other_under_running_programs(cluste
     cluster.goes_on(*NAMES)
 
 
+@pytest.mark.rare
 def test_an_upgrade_changes_nothing_while_a_node_is_down(cluster: Cluster) -> None:
     cluster.run("gamma", "systemctl stop writer corrald")
     stamp = "stat -c '%i %z' /opt/corral/bin/corrald"  # Each installation replaces this file.
@@ -183,6 +189,7 @@ def test_an_upgrade_changes_nothing_while_a_node_is_down(cluster: Cluster) -> No
     assert {cluster.installed(name) for name in UPGRADED} == {NEXT}
 
 
+@pytest.mark.rare
 def test_without_a_file_the_machines_get_the_version_of_the_command(cluster: Cluster) -> None:
     cluster.run("gamma", "systemctl start corrald")
     cluster.wait_mounted("gamma")
