@@ -181,7 +181,7 @@ class LocalCluster:
 
     def _spawn(self, node: NodeId, files: NodeFiles) -> None:
         argv = [
-            *out_of_login(), *self._enter(node), sys.executable, "-m", "corral.corrald",
+            *out_of_login(), *self._enter(node), sys.executable, "-P", "-m", "corral.corrald",
             "--config", str(self.layout.config), "--node", str(node),
             "--state", str(files.state), "--socket", str(files.socket),
         ]  # fmt: skip

@@ -50,7 +50,7 @@ def silent(_sentence: str) -> None:
 
 def _in_foreground(socket: str, device: Path, mountpoint: Path, options: str) -> list[str]:
     return [
-        sys.executable, "-m", "corral.cli.main", *(["--socket", socket] if socket else []), "gfs", "mount",
+        sys.executable, "-P", "-m", "corral.cli.main", *(["--socket", socket] if socket else []), "gfs", "mount",
         str(device), str(mountpoint), "--foreground", *(["-o", options] if options else []),
     ]  # fmt: skip
 

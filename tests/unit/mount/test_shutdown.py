@@ -31,7 +31,7 @@ def started_with(
 ) -> tuple[list[str], list[str]]:
     """Returns the beginning of a mount's command line and the warnings, if systemd-run is this script. The caller is in
     that cgroup, and has these namespaces of its own."""
-    (tmp_path / "cgroup").write_text(f"0::{group}\n")
+    (tmp_path / "cgroup").write_text(f"4:memory:{LOGIN}\n0::{group}\n")
     patch.setattr(scopes, "CGROUP", tmp_path / "cgroup")
     (tmp_path / "systemd-run").write_text(f"#!/bin/sh\n{systemd_run}\n")
     (tmp_path / "systemd-run").chmod(0o755)
@@ -76,7 +76,7 @@ def test_no_mount_stays_where_a_suspend_freezes_it(tmp_path, monkeypatch, group,
     words = ["mount", str(tmp_path / "disk"), str(tmp_path), "--foreground", "-o", str(parse(["noexec"]))]
     done = CliRunner().invoke(corral, ["--socket", "/run/other.sock", "gfs", *words], catch_exceptions=False)
     assert done.exit_code == 0, done.output
-    again = [sys.executable, "-m", "corral.cli.main", "--socket", "/run/other.sock", "gfs", *words]
+    again = [sys.executable, "-P", "-m", "corral.cli.main", "--socket", "/run/other.sock", "gfs", *words]
     assert ran == [[*enter, *again]] * in_foreground, "HOST-1"
 
 

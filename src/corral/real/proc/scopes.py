@@ -51,8 +51,9 @@ def for_mount() -> tuple[str, ...]:
 
 def is_in_login() -> bool:
     """Returns whether this process is in user.slice. In another pid namespace, systemd would misread its pid.
-    The systemd of a container can be in that slice itself, and then makes its scopes there too."""
-    is_inside = any(b":/user.slice/" in line and b"/system.slice/" not in line for line in _groups())
+    The systemd of a container can be in that slice itself, and then makes its scopes there too. Only the hierarchy of
+    cgroup v2 counts, because systemd freezes no other one, and may be unable to move a process in them."""
+    is_inside = any(line.startswith(b"0::/user.slice/") and b"/system.slice/" not in line for line in _groups())
     return is_inside and _shares_with_systemd("pid")
 
 
