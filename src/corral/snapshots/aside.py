@@ -18,7 +18,6 @@ import uuid
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
-from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -33,7 +32,7 @@ from corral.snapshots.manifest import Consistency, Item, Manifest, Owner, next_o
 from corral.snapshots.owners import owner_of
 from corral.snapshots.paths import lexists, matching
 from corral.snapshots.room import lacks_space
-from corral.snapshots.subject import IMMUTABLE, Pinned, Subject, flags_of, opened, read_manifest, reopened, sync
+from corral.snapshots.subject import IMMUTABLE, Pinned, Subject, flags_of, opened, read_manifest, sync
 
 PREFIX: Final = "aside-"
 FURTHER_MAX: Final = 20  # One restore makes at most this number of snapshots of newcomers.
@@ -96,21 +95,9 @@ def _left(subject: Subject, former: Manifest) -> dict[str, Path]:
     return {item.path: kept for item in former.items if lexists(kept := _path(subject, former, item))}
 
 
-def _across_mounts(rename: Callable[[Pinned], None], place: Pinned, other: Path | Pinned) -> None:
-    """Calls a function that renames between `place` and `other`. Linux refuses that below a bind mount, so the call is
-    then repeated with the same directory on the mount of `other`."""
-    try:
-        rename(place)
-    except OSError as error:
-        if error.errno != errno.EXDEV:
-            raise
-        with reopened(place.directory, Path(other).parent) as directory:
-            rename(Pinned(f"{directory}/{place.shown.name}", place.shown))
-
-
 def _take(place: Pinned, kept: Path) -> None:
     kept.parent.mkdir(0o700, parents=True, exist_ok=True)
-    _across_mounts(lambda it: os.rename(it, kept), place, kept)
+    os.rename(place, kept)
 
 
 @_explained()
@@ -181,8 +168,8 @@ def _vacate(subject: Subject, former: Manifest, items: Sequence[Item]) -> list[t
                 names[status.st_ino] += 1
                 if names[status.st_ino] == status.st_nlink:
                     raise ClusterError(
-                        f"{place} cannot leave the quota or the mount of its directory; remove its other hard links, "
-                        "or that mount, or give up its present content with --discard"
+                        f"{place} cannot leave the quota or the bind mount of its directory; remove its other hard "
+                        "links, or that mount, or give up its present content with --discard"
                     ) from None
             found.append((item, file))
     return found
@@ -226,7 +213,7 @@ def enter(
     item = next((each for each in former.items if each.path == path), None)
     for further in _further(former):
         with suppress(FileExistsError):
-            _across_mounts(partial(rename_exclusively, file), place, file)
+            rename_exclusively(file, place)
             return True
         with suppress(FileNotFoundError):
             if not (displaces and item and stat.S_ISREG(os.lstat(place).st_mode)):

@@ -83,26 +83,6 @@ def opened(path: Path | Pinned) -> Iterator[int]:
         os.close(descriptor)
 
 
-@contextmanager
-def reopened(directory: Pinned, beside: Path) -> Iterator[str]:
-    """Yields a path to a directory on the mount of `beside`. Raises EXDEV if that is another filesystem, or if this
-    process may not open a file by its handle."""
-    with ExitStack() as stack:
-        old, mount = stack.enter_context(opened(directory)), stack.enter_context(opened(beside))
-        new = None
-        with suppress(PermissionError):
-            if os.fstat(old).st_dev == os.fstat(mount).st_dev:
-                new = syscalls.open_by_handle(mount, _handle_of(old), os.O_PATH | os.O_DIRECTORY)
-        if new is None:
-            raise OSError(errno.EXDEV, os.strerror(errno.EXDEV), str(directory))
-        stack.callback(os.close, new)
-        yield f"/proc/self/fd/{new}"
-
-
-def _handle_of(descriptor: int) -> bytes:
-    return syscalls.handle_of(descriptor, HANDLE.pack(HANDLE.size - 8, 0))
-
-
 def sync(path: Path | Pinned) -> None:
     with opened(path) as descriptor:
         os.fsync(descriptor)
@@ -224,7 +204,7 @@ class Subject:
         hosts, and differs for a later directory with the same path, which may even have the same inode number."""
         with self.pinned("") as place, opened(place) as descriptor:
             try:
-                return f"{HANDLE.unpack(_handle_of(descriptor))[1]:x}"
+                return f"{HANDLE.unpack(syscalls.handle_of(descriptor, HANDLE.pack(HANDLE.size - 8, 0)))[1]:x}"
             except OSError:
                 return ""
 

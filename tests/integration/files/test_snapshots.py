@@ -955,26 +955,21 @@ def test_a_file_whose_names_are_all_replaced_leaves_or_is_refused(images, has_qu
     assert (images.bytes(), kept) == (({"2"}, []) if has_quota else ({"1"}, [{b"2"}])), "SNAP-9"
 
 
-@pytest.mark.parametrize("is_refused", [False, True])
-def test_a_file_below_a_bind_mount_leaves_and_returns(images, lost_host, is_refused):
-    def check(_):
-        if is_refused and not (images.path() / FILES[1]).exists():
-            raise corral.ClusterError("a program has it open")
-
+def test_no_file_leaves_a_bind_mount(images, lost_host):
+    """Another host may have to undo the restore, and would put that file into the covered directory."""
     (images.path() / "below").rename(bound := images.path().with_name(f"bound{next(numbers)}"))
     (images.path() / "below").mkdir()
     subprocess.run(["mount", "--bind", bound, images.path() / "below"], check=True)
     try:
         directories.create(subject := images.subject(), "first", None, "", "")
         images.fill(b"2")
-        with pytest.raises(corral.ClusterError, match="has it open") if is_refused else nullcontext():
-            directory_restore.restore(subject, "first", check)
+        with pytest.raises(corral.ClusterError, match="the bind mount of its directory"):
+            directory_restore.restore(subject, "first", lambda _: None)
         subject.unlock()
     finally:
         subprocess.run(["umount", images.path() / "below"], check=True)
     bound.rename(images.path() / "below")
-    kept = [(len(each.items), content_of(subject, each)) for each in subject.listing().snapshots[1:]]
-    assert (images.bytes(), kept) == (({"2"}, []) if is_refused else ({"1"}, [(3, {b"2"})])), "SNAP-9"
+    assert (images.bytes(), subject.listing().snapshots[1:]) == ({"2"}, [])
 
 
 @pytest.mark.parametrize("other", ["is replaced too", "is removed", "stays"])
