@@ -15,8 +15,8 @@ LOOK_NS: Final = 100 * MILLISECOND  # This is the time between two reports of a 
 
 @final
 class Patience:
-    """Decides when one piece of work is cancelled. Each repetition gets twice the time of the one before, so the work
-    also ends on a disk that is only slow."""
+    """The time limit of a read that holds locks while the disk hangs. At the limit, the read is cancelled and later
+    repeated. The limit grows with each attempt, so the read can still finish on a disk that is only slow."""
 
     def __init__(self) -> None:
         self._looks = 0

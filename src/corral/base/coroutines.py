@@ -37,7 +37,8 @@ class Interrupted(Exception):
 
 @final
 class Interruptible[T](msgspec.Struct, eq=False):
-    """Awaits a coroutine that can be cancelled without its caller. That needs no task, and no turn of the loop."""
+    """Wraps a coroutine, so that `interrupt` can cancel it while the task that awaits it goes on. A task of its own
+    would do the same, but would cost a turn of the event loop."""
 
     _coroutine: Coroutine[Any, Any, T]
     _waits_for: Any = None

@@ -24,7 +24,8 @@ _REPEATED: Final = _OPENING | {
 
 @final
 class Repeats:
-    """`direct_reads` has the bytes that each direct read has reserved for its reply (readreplies.py)."""
+    """Cancels the reading requests of a session while its disk hangs, and serves them again afterwards. `direct_reads`
+    maps each waiting read with O_DIRECT to the bytes that are reserved for its reply (readreplies.py)."""
 
     def __init__(
         self,

@@ -1,4 +1,4 @@
-"""Lets the searches before a start go past the images of a host without paths.
+"""Runs the search for overlays before a guest starts, and skips images that a host without disk paths has locked.
 
 Such a host keeps the locks of the images that its guests write, so a look at one hangs until its mount fails. Each
 search leaves out the disks of protected guests. If it hangs at an image that a host lists for an unprotected guest, it
@@ -36,7 +36,7 @@ class _Progress:
 
 @final
 class Searches:
-    """`image_lists()` reads the image lists of all hosts."""
+    """Runs searches in threads, and notices one that hangs. `image_lists()` reads the image lists of all hosts."""
 
     def __init__(self, image_lists: Callable[[], Awaitable[list[ImageList]]]) -> None:
         self._image_lists: Final = image_lists

@@ -68,7 +68,8 @@ class Begin(msgspec.Struct, frozen=True, tag=True):
 
 
 class File(msgspec.Struct, frozen=True, tag=True):
-    """The next file has this `version`, and the sender knows its difference to the file `base`. It gets a `Start`."""
+    """The sender announces the next file and its `version`. It knows how that file differs from the file `base`. The
+    receiver answers with a `Start`."""
 
     version: Version = msgspec.field(name="mark")
     base: Version

@@ -15,7 +15,7 @@ NO_END: Final = EVERYWHERE.end
 
 @final
 class EmptyPages:
-    """The files have their node ids here."""
+    """Tracks the locked pages of the READs that wait for the disk. Each file is identified by its node id."""
 
     def __init__(self) -> None:
         self.by_file: Final[dict[int, list[Range]]] = {}
