@@ -5,6 +5,7 @@ import os
 import threading
 
 import pytest
+from msgspec.structs import replace
 
 from corral.guests.adapters import images, searches
 from corral.guests.adapters.store import Store
@@ -64,6 +65,20 @@ def test_more_starts_than_threads_pass_the_unprotected_images_that_hang_and_stil
             datastore.freed.set()
             while len(datastore.looks) < looks + 6:  # The images count again when their host has given them up.
                 await datastore.search(kind)
+
+    asyncio.run(run())
+
+
+def test_searches_that_were_given_up_take_no_thread_from_a_guest_that_needs_the_datastore(datastore, monkeypatch):
+    monkeypatch.setattr("corral.guests.adapters.store.SEARCH_S", 0.02)
+    elsewhere = Guest(replace(datastore.definition, datastores=("other",)), 1)
+
+    async def run():
+        await datastore.announce(datastore.held)
+        async with asyncio.timeout(10):
+            for _ in range(6):
+                await datastore.store.late_overlay(elsewhere, ImageList(), {str(datastore.path): "data"}, ())
+            assert await datastore.search("late") == ""
 
     asyncio.run(run())
 

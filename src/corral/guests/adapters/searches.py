@@ -9,7 +9,7 @@ begins again without the images of that list. It keeps waiting for any other fil
 import asyncio
 import time
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Collection, Hashable
 from functools import partial
 from typing import Final, final
 
@@ -41,14 +41,14 @@ class Searches:
     def __init__(self, image_lists: Callable[[], Awaitable[list[ImageList]]]) -> None:
         self._image_lists: Final = image_lists
         self._hanging: Final[dict[asyncio.Future[str], frozenset[str]]] = {}  # Each search hangs at one of its images.
-        self._threads: Final = defaultdict[tuple[str, int], Threads](lambda: Threads(4))
+        self._threads: Final = defaultdict[tuple[Hashable, int], Threads](lambda: Threads(4))
 
-    async def run(self, place: str, find: Find, in_use: Collection[str]) -> str:
-        """Returns `find(in_use, looking)`, which blocks, and calls `looking` before it accesses a file. Each `place`
+    async def run(self, kind: Hashable, find: Find, in_use: Collection[str]) -> str:
+        """Returns `find(in_use, looking)`, which blocks, and calls `looking` before it accesses a file. Each `kind`
         has its own threads. So has each number of hosts that are left out, because earlier threads may all hang."""
         while True:
             skipped, progress = {*self._hanging.values()}, _Progress()
-            in_thread = self._threads[place, len(skipped)](partial(find, {*in_use}.union(*skipped), progress.note))
+            in_thread = self._threads[kind, len(skipped)](partial(find, {*in_use}.union(*skipped), progress.note))
             search = asyncio.ensure_future(in_thread())
             try:
                 while skipped >= {*self._hanging.values()}:

@@ -311,9 +311,10 @@ class Store:
             return overlay if overlay or named is None else diskcopies.late_copy(guest, seen, mountpoint, named)
 
         async def search(mountpoint: str) -> str:
+            limit = None if places[mountpoint] in guest.definition.datastores else SEARCH_S
             with suppress(TimeoutError):
-                async with asyncio.timeout(None if places[mountpoint] in guest.definition.datastores else SEARCH_S):
-                    return await self._searches.run(mountpoint, partial(find, mountpoint), in_use)
+                async with asyncio.timeout(limit):  # A search that is given up may keep its thread.
+                    return await self._searches.run((mountpoint, limit), partial(find, mountpoint), in_use)
             return ""
 
         return max(await asyncio.gather(*map(search, places)), default="")
