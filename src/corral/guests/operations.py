@@ -152,6 +152,8 @@ class Operations:
                 if guest.node in (able if guest.state in ACTIVE else serving):
                     return guest, guest.node
                 return guest, self.members.me if self.members.me in serving else serving[0]
+        if not is_reported(seen):
+            raise corral.ClusterError("no host reports the records now; try again, or see `corral health`")
         raise corral.ClusterError(f"no protected guest has the name {name}; `corral guest list` shows them")
 
     async def _until(self, name: str, is_done: Callable[[GuestStatus | None], object], seconds: float) -> bool:

@@ -1,14 +1,14 @@
 """Guests that sleep, are paused have crashed or are not protected, and migrations that stand still."""
 
 import asyncio
-from contextlib import nullcontext, suppress
+from contextlib import ExitStack, nullcontext, suppress
 from unittest.mock import AsyncMock
 
 import pytest
 
 from corral import ClusterError
 from corral.guests.pure import states
-from corral.guests.pure.status import Unprotected
+from corral.guests.pure.status import Unprotected, is_reported
 from corral.guests.pure.summary import UNPROTECTED, unpack_unprotected
 from tests.support.guests import chores, faults
 from tests.support.guests.faults import virsh
@@ -222,6 +222,28 @@ def test_hosts_without_the_records_report_what_they_know():
             assert (world.shown(), 30 < status.at - status.last_known.at < 65) == ({}, True)
         await asyncio.sleep(5)
         assert [each.last_known for each in world.overview().hosts.values()] == [None] * 3
+
+    faults.play(story)
+
+
+@pytest.mark.parametrize("delay", [0, 8, 15])
+def test_no_guest_is_left_out_in_silence_while_the_hosts_lose_the_lun(delay):
+    """Host 3 reports no guests. It loses the LUN last, and hangs in the step that would make it a reporter."""
+
+    async def story(world):
+        await world.add_guest("g", 1)
+        await world.add_guest("h", 2)
+        await world.hosts[2].request("stop", "h")
+        await asyncio.sleep(11)
+        with ExitStack() as stack:
+            for node, host in world.hosts.items():
+                await asyncio.sleep(delay if node == 3 else 0)
+                stack.enter_context(faults.lun_lost(world, host))
+            for _ in range(40):
+                await asyncio.sleep(1)
+                seen = world.overview()
+                earlier = [guest for it in seen.hosts.values() if it.last_known for guest in it.last_known.guests]
+                assert {each.name for each in (seen.guests if is_reported(seen) else earlier)} == {"g", "h"}
 
     faults.play(story)
 

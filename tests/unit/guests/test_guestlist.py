@@ -66,6 +66,19 @@ FAILED = cluster({1: host(1, absences=(Absence(2, 1, stopped=False, since=NOW - 
         (snapshot_of({3: NotKnown(answers.NO_LINK)}), [], ""),
         (BLIND, [("off", "unknown", 25), *KNOWN[1:]], "2 protected guests on the datastore data"),
         (cluster({node: host(node, has_records=False) for node in (1, 2, 3)}), KNOWN[2:], "may be incomplete"),
+        *(
+            (
+                cluster({1: without_records(1, 40), 2: without_records(2, 25, "web"), 3: host(3, (), **fields)}),
+                [("off", "unknown", 25), *KNOWN[1:]],
+                "may be incomplete",
+            )
+            for fields in ({"is_complete": False}, {})  # A service of 0.5.0 lacks that field.
+        ),
+        (
+            cluster({1: without_records(1, 40), 2: without_records(2, 25), 3: host(3, (), is_complete=True)}),
+            KNOWN[2:],
+            "",
+        ),
         (FAILED, [KNOWN[0], ("web", "unknown", 600), ("desk", "unknown", 600)], "there is no link to it"),
         (
             cluster({2: host(2, is_fresh=False)}),

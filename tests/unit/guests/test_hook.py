@@ -9,6 +9,7 @@ import sys
 import threading
 import time
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from unittest.mock import AsyncMock, Mock
 
@@ -343,6 +344,24 @@ def test_a_host_without_the_records_admits_no_guest_that_was_protected_while_it_
                 await admit(host, "g", name)
         for name in ("unprotected", "g"):
             await admit(host, "unprotected", name)
+
+    faults.play(story)
+
+
+def test_a_host_without_the_records_admits_no_unknown_guest_while_the_next_reporter_hangs():
+    async def story(world):
+        one, two, three = world.hosts.values()
+        await world.add_guest("g", 3)
+        with faults.lun_lost(world, three):
+            for each in (one, two):
+                each.service.store._use = AsyncMock(side_effect=OSError(errno.EIO, "it fails"))
+                each.service.wake()
+            await asyncio.sleep(3)
+            admit = partial(one.service_process.call, one.admission.admit, "prepare", xml_of("new", "/fast/new", 1))
+            with pytest.raises(ClusterError, match="no other host reports the protected guests yet"):
+                await admit()
+            await asyncio.sleep(20)
+            await admit()
 
     faults.play(story)
 

@@ -1,6 +1,5 @@
 """The status that each host leaves with its corrald, from which all tools show the guests. This is pure code."""
 
-import math
 import zlib
 from collections.abc import Mapping
 from contextlib import suppress
@@ -19,6 +18,7 @@ from corral.snapshots.replicas.results import TEXT_MAX, Replica
 PACKED_MAX: Final = 60_000  # This is the limit of `Cluster.set_status`.
 UNPACKED_MAX: Final = 8 << 20
 LATE_S: Final = 900  # The transfer of a replica may take this long.
+REPORTERS: Final = 2  # Of the hosts that can read the records, this number with the lowest ids report the guests.
 ACTIVE: Final = ("running", "paused", "starting", "stopping")
 NO_SERVICE: Final = "no host runs the service corral-guests (docs/workloads/high-availability.md)"
 
@@ -101,7 +101,8 @@ class HostStatus(msgspec.Struct, frozen=True):
 
     The status was published at the time of day `at`. `libvirt_at` is set while libvirt does not answer, to the time of
     its last answer. A time of 0 is not known. `uuid_digests` has the result of `uuid_digest` for each of the `guests`.
-    It is empty if the host has version 0.5.0, or no room for it."""
+    It is empty if the host has version 0.5.0, or no room for it. `is_complete` is set if `guests` has all records. It
+    is None if the host has version 0.5.0."""
 
     host: Host
     pid: int
@@ -111,6 +112,7 @@ class HostStatus(msgspec.Struct, frozen=True):
     libvirt_at: float | None = None
     last_known: LastKnown | None = None
     uuid_digests: tuple[int, ...] = ()
+    is_complete: bool | None = None
 
 
 def uuid_digest(uuid: str) -> int:
@@ -229,10 +231,25 @@ def overview(statuses: Mapping[int, ProgramStatus]) -> Overview:
     return Overview(hosts, list(guests.values()), sorted(statuses.keys() - hosts.keys()))
 
 
+def reporters(seen: Overview) -> list[Host]:
+    """Returns the hosts whose statuses have all guests. A status of version 0.5.0 without guests counts only if its
+    host is a reporter whatever the state of the others, because it may not have noticed their failure yet."""
+    first = sorted((*seen.hosts, *seen.silent))[:REPORTERS]
+    return [
+        each.host
+        for node, each in seen.hosts.items()
+        if each.is_complete or (each.is_complete is None and each.host.has_records and (each.guests or node in first))
+    ]
+
+
 def is_reported(seen: Overview) -> bool:
-    """Returns whether the statuses show all guests. Only the first hosts that can read the records report them."""
-    first = min((node for node, each in seen.hosts.items() if each.host.has_records), default=math.inf)
-    return first < math.inf and (bool(seen.guests) or all(node > first for node in seen.silent))
+    """Returns whether the statuses show all guests."""
+    return bool(reporters(seen))
+
+
+def awaits_reporter(seen: Overview) -> bool:
+    """Returns whether the reporters have failed, and a host that still has the records has not replaced them yet."""
+    return not is_reported(seen) and any(it.host.has_records and it.is_complete is False for it in seen.hosts.values())
 
 
 def is_protected(seen: Overview, guest: Definition) -> bool:
@@ -247,7 +264,7 @@ def doubt_about(seen: Overview, datastore: str) -> str:
     doubt = f"a protected guest may still need the datastore {datastore}, because"
     if damaged := [each.name for each in seen.guests if each.state == "damaged"]:
         return f"{doubt} the record {damaged[0]} is damaged; see `corral health`"
-    if not seen.guests and (seen.hosts or seen.silent) and not is_reported(seen):
+    if (seen.hosts or seen.silent) and not is_reported(seen):
         return f"{doubt} no host reports the records; see `corral health`, or stop corral-guests if it has no guests"
     return ""
 

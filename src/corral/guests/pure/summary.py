@@ -12,7 +12,7 @@ from typing import Annotated, Final
 import msgspec
 
 from corral.guests.pure.records import NAME, TARGETS_MAX, Records
-from corral.guests.pure.status import UNPACKED_MAX, Overview, Unprotected, is_reported
+from corral.guests.pure.status import UNPACKED_MAX, Overview, Unprotected, reporters
 
 RECORD_SUMMARY: Final = f"{NAME}:records"  # The status has this name.
 LOST_LUN: Final = "docs/recover/troubleshooting.md"  # This page has the steps after a loss of the records.
@@ -69,5 +69,4 @@ def unpack_unprotected(data: bytes) -> UnprotectedList:
 
 def is_accounted_for(summary: RecordSummary, seen: Overview) -> bool:
     """Returns whether the services report the records that a summary has counted, even if those have moved since."""
-    readers = (each.host for each in seen.hosts.values() if each.host.has_records)
-    return is_reported(seen) and any(summary.datastore in (host.records, *host.locations) for host in readers)
+    return any(summary.datastore in (host.records, *host.locations) for host in reporters(seen))

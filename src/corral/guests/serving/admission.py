@@ -11,7 +11,7 @@ from corral.guests.pure import rules
 from corral.guests.pure.activities import Activity
 from corral.guests.pure.records import NAME, Guest
 from corral.guests.pure.rules import Start
-from corral.guests.pure.status import is_protected, overview
+from corral.guests.pure.status import Overview, awaits_reporter, is_protected, overview
 from corral.guests.serving.service import Service
 from corral.snapshots import definition as definitions
 from corral.snapshots.definition import Definition
@@ -54,16 +54,19 @@ class Admission:
         """Raises ClusterError if another host knows that a guest is protected, which may have happened since this host
         last read the records (GUEST-1). The statuses show all protected guests. A host that cannot read the records
         either still reports the protected guests that may run there."""
-        service = self._service
+        service, seen = self._service, Overview({}, [], [])
         is_known = any(it.guest_report and given.uuid in it.guest_report.images for it in service.peers.hosts.values())
         with suppress(ClusterError, TimeoutError):  # A host that reaches no other member has no working datastore.
             async with asyncio.timeout(ASK_S):
-                is_known |= is_protected(overview(await self._cluster.statuses(NAME)), given)
-        if is_known:
+                seen = overview(await self._cluster.statuses(NAME))
+        blind = f"this host cannot use the records on {service.datastore}"
+        if is_known or is_protected(seen, given):
             raise ClusterError(
-                f"other hosts report that the guest is protected, and this host cannot use the records on "
-                f"{service.datastore}; see `corral guest list` and `corral health`"
+                f"other hosts report that the guest is protected, and {blind}; see `corral guest list` and "
+                "`corral health`"
             )
+        if awaits_reporter(seen):
+            raise ClusterError(f"{blind}, and no other host reports the protected guests yet; try again")
 
     async def _expect(self, given: Definition) -> None:
         """Notes that a guest is about to migrate to this host. It first waits until the service has removed any old

@@ -53,7 +53,6 @@ STUCK_S: Final = 10  # The datastore counts as hanging after this time.
 VALID_S: Final = 60
 IMAGE_LIST_S: Final = 60
 TRIES: Final = 20  # A change of a record gets this number of tries if other hosts change it too.
-REPORTERS: Final = 2
 NOT_READ: Final = "it has not read the records yet"
 
 log = logging.getLogger("corral.guests")
@@ -103,7 +102,7 @@ class Service:
         self.move_findings: tuple[Finding, ...] = ()
         self._error = NOT_READ
         self._store_since: float | None = None  # The present call on the datastore began at this time.
-        self._guests: tuple[status.GuestStatus, ...] = ()
+        self._guests: tuple[status.GuestStatus, ...] | None = None  # It is None if other hosts report them.
         self.is_leaving = False
         self._has_left = False
         self._is_settled = False  # The last step has begun after `_has_left` was set, and has changed nothing.
@@ -226,11 +225,12 @@ class Service:
                     await self._look(self.local.read_state)
                 guest_report = None if self._has_records else await self.local.report_guests()
                 await self.peers.announce(replace(me := self.me, guest_report=guest_report))
+                guests = self._guests if me.has_records else None
                 shown = status.HostStatus(
-                    me, self.peers.pid, self._guests if me.has_records else (), self._unprotected.guests,
+                    me, self.peers.pid, guests or (), self._unprotected.guests,
                     libvirt_at=None if self.local.seen.guest_report else self.local.answered_at,
                     last_known=None if me.has_records else self._last_known(),
-                    uuid_digests=self._uuid_digests() if me.has_records and self._guests else (),
+                    uuid_digests=self._uuid_digests() if guests else (), is_complete=guests is not None,
                 )  # fmt: skip
                 if me.problem and (published[0] is None or me.problem != published[0].host.problem) and not me.is_away:
                     log.warning("this host takes no guests: %r", me.problem)
@@ -247,8 +247,9 @@ class Service:
         return tuple(sorted(map(status.uuid_digest, (*self.records.guests, *self.records.damaged))))
 
     def _last_known(self) -> status.LastKnown | None:
-        """Returns the last known protected guests, unless another host can read the records."""
-        if any(each.has_records for each in self.peers.hosts.values()):
+        """Returns the last known protected guests, unless another host can read the records. A former reporter
+        always returns them, because that host may hang before it has reported them."""
+        if self._guests is None and any(each.has_records for each in self.peers.hosts.values()):
             return None
         guests = (status.without_history(status.status_of(it, "", self.label)) for it in self.records.guests.values())
         running = (it.name for uuid, it in self.local.seen.domains.items() if it.is_up and uuid in self.local.entries)
@@ -449,11 +450,12 @@ class Service:
         is_own = guest.targets and rules.sending_host(guest, (self.me, *self.peers.hosts.values())) == self.me.node
         return guest.targets if is_own else ()
 
-    def _statuses(self, records: Records, plan: Plan) -> tuple[status.GuestStatus, ...]:
-        """Returns the status of each guest. Only the REPORTERS hosts with the lowest ids report these, so that the
-        statuses of a large cluster stay small."""
-        if sum(node < self._members.me and host.has_records for node, host in self.peers.hosts.items()) >= REPORTERS:
-            return ()
+    def _statuses(self, records: Records, plan: Plan) -> tuple[status.GuestStatus, ...] | None:
+        """Returns the status of each guest, or None if enough hosts with lower ids report these. So the statuses of a
+        large cluster stay small."""
+        before = sum(node < self._members.me and host.has_records for node, host in self.peers.hosts.items())
+        if before >= status.REPORTERS:
+            return None
         found = [
             status.status_of(guest, plan.waits.get(uuid, ""), self.label) for uuid, guest in records.guests.items()
         ]
