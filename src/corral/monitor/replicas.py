@@ -3,7 +3,7 @@
 import asyncio
 import os
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from typing import Final
 
 import msgspec
@@ -11,6 +11,7 @@ import msgspec
 from corral.asking import Corrald, silence
 from corral.base.errors import ClusterError
 from corral.client.host import set_status, statuses
+from corral.guests import NAME, Overview, overview
 from corral.ipc.answers import PERMANENT_STATUSES
 from corral.ipc.condition import newest_data
 from corral.snapshots import Replica, Result, fitted, results_in, sendable, status_name, surplus, updated
@@ -61,6 +62,23 @@ def record(socket: str, subject: Subject, replica: Replica, tell: Callable[[str]
         asyncio.run(store(socket, subject, replica))
     except (ClusterError, OSError) as error:
         tell(f"health and the dashboard may not show this transfer: {error}; see `corral health`")
+
+
+def was_sent(socket: str, subject: Subject, target: str) -> bool:
+    """Returns whether the services report a point of a protected guest in a target. A transfer needs no service."""
+
+    async def ask() -> Overview:
+        async with _asking(socket) as corrald:
+            return overview(await statuses(corrald, NAME))
+
+    if subject.key.startswith(GUEST):
+        from corral.guests.operations import protected_names
+
+        with suppress(ClusterError):
+            name = protected_names(socket, subject.mounts).get(subject.key.removeprefix(GUEST))
+            replicas = (each for guest in asyncio.run(ask()).guests if guest.name == name for each in guest.replicas)
+            return any(each.target == target and each.time for each in replicas)
+    return False
 
 
 async def forget(socket: str, path: str) -> str:

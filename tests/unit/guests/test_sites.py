@@ -1,13 +1,19 @@
 """A copy of a datastore does not send in the place of its original."""
 
 import uuid
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from corral import ProgramStatus
+from corral.guests.pure.records import Host
+from corral.guests.pure.status import GuestStatus, HostStatus, pack
+from corral.monitor import replicas as results
 from corral.snapshots.definition import Definition
-from corral.snapshots.replicas import sites
+from corral.snapshots.replicas import job, receiver, sender, sites
+from corral.snapshots.replicas.results import Replica, Sending
 from corral.snapshots.subject import GUEST, Subject
-from tests.support.guests.replicas import Site, try_to_send
+from tests.support.guests.replicas import UUID, Site, try_to_send
 from tests.support.plants import source
 from tests.support.plants.beside import caught_by
 
@@ -81,6 +87,61 @@ def test_a_copy_on_another_datastore_stops_only_the_guests_of_its_original(site)
     assert send(test, b"moved off the copy") == sites.COPIED, "REPL-10"
     switch_guest(test)
     assert send(test, b"a guest of its own") == ""
+
+
+def test_a_guest_that_has_left_a_copy_is_refused_until_it_takes_over(site, monkeypatch):
+    """Only its record shows that it has been sent. A cluster that has lost its id is in the same state."""
+
+    def scheduled():
+        test.snapshot({"a": b"an experiment"}, DEFINITION)
+        return job.run(Sending(UUID, str(site.target), 0, test.subject.mounts, was_sent=True)).error
+
+    monkeypatch.setattr(job, "threading", Mock(spec=["Thread"]))
+    send(site, b"monday")
+    test = site.another("test")
+    assert (scheduled(), site.newest()) == (sites.FOREIGN, {"a": b"monday"}), "REPL-10"
+    assert send(site, b"tuesday") == ""
+    test.sender(takes_over=True, was_sent=True).send()
+    assert (scheduled(), send(site, b"stale")) == (sender.SAME_DATASTORE, sites.TAKEN), "REPL-7"
+
+
+def test_the_command_knows_whether_a_guest_was_sent(site, monkeypatch):
+    web = GuestStatus("web", "running", replicas=(Replica("sent", 5, "it has failed since"), Replica("new", every=60)))
+    status = ProgramStatus(pack(HostStatus(Host(1, "", 1), 7, (web,))), is_fresh=True)
+    monkeypatch.setattr(results, "statuses", AsyncMock(return_value={1: status}))
+    monkeypatch.setattr("corral.guests.operations.protected_names", lambda *_: {UUID: "web"})
+    assert [it for it in ("sent", "new", "other") if results.was_sent("/none", site.subject, it)] == ["sent"]
+
+
+def test_of_two_sites_with_the_same_ids_only_one_sends(site):
+    send(site, b"monday")
+    twin = site.copied("twin")
+    site.mounted[twin.subject.mounts["data"]] = site.mounted[site.subject.mounts["data"]]
+    send(site, b"tuesday")
+    assert (send(twin, b"stale"), send(site, b"wednesday"), send(twin, b"stale")) == (sites.TAKEN, "", sites.TAKEN)
+    take_over(twin, b"valid")
+    assert (send(site, b"stale"), send(twin, b"next"), site.newest()) == (sites.TAKEN, "", {"a": b"next"}), "REPL-7"
+
+
+@pytest.mark.parametrize("event", ["nothing", "lost answer", "old snapshot", "lost datastore"])
+def test_a_site_does_not_take_itself_for_a_twin_after_its_snapshots_are_gone(site, monkeypatch, event):
+    first, own = site.snapshot({"a": b"first"}, DEFINITION), site.subject
+    site.sender().send()
+    if event == "lost datastore":  # The guest moves there, and later returns.
+        site.subject = Subject(own.key, {**site.another("second").subject.mounts, "former": own.mounts["data"]})
+    with monkeypatch.context() as patch:
+        if event == "lost answer":
+            patch.setattr(Subject, "hold", lambda *_: None)
+            patch.setattr(receiver, "Done", Mock(side_effect=OSError("the connection breaks")))
+        send(site, b"second")
+    if event == "old snapshot":
+        site.sender().send(first.id)
+    assert site.newest() == {"a": b"second"}
+    site.subject = own
+    own.lock()
+    own.delete(*own.manifests())
+    own.unlock()
+    assert (send(site, b"third"), site.newest()) == ("", {"a": b"third"})
 
 
 @pytest.mark.parametrize("kind", ["another", "copied"])

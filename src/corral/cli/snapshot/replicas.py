@@ -19,7 +19,7 @@ from corral.cli.snapshot.subjects import consistency_of, local_time, opened, sub
 from corral.cli.target import Prefers, Target, acts_through_member_here
 from corral.guests import EVERY_MAX, EVERY_MIN
 from corral.guests.hook import has_record
-from corral.monitor.replicas import record
+from corral.monitor.replicas import record, was_sent
 from corral.snapshots import Replica, explained, sendable
 from corral.snapshots.operations import Subject
 from corral.snapshots.replicas import operations
@@ -85,7 +85,8 @@ def send(
     with _recording_errors(socket, subject, target, every or 0) as found:
         if every:
             record(socket, found, Replica(target, every=every), tell)
-        sent = operations.sender(found, target, tell, bandwidth, takes_over=take_over).send(name)
+        is_known = was_sent(socket, found, target)
+        sent = operations.sender(found, target, tell, bandwidth, takes_over=take_over, was_sent=is_known).send(name)
         record(socket, found, sent.replica(target, every or 0), tell)
     tell(*(f"warning: {each}" for each in (sent.warning, explained(sent.doubt)) if each))
     line = f"the snapshot {sent.snapshot} of {local_time(sent.time)} is in {sent.point}"

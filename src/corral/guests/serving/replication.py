@@ -89,7 +89,8 @@ class Replication:
     async def _transfer(self, guest: Guest, target: str) -> Replica:
         service, pipe = self._service, asyncio.subprocess.PIPE
         assert guest.schedule is not None
-        order = Sending(guest.uuid, target, guest.schedule.bandwidth, service.local.working())
+        was_sent = any(each.target == target and each.time for each in guest.replicas)
+        order = Sending(guest.uuid, target, guest.schedule.bandwidth, service.local.working(), was_sent)
         child = await asyncio.create_subprocess_exec(*COMMAND, msgspec.json.encode(order), stdin=pipe, stdout=pipe)
         assert child.stdin is not None
         assert child.stdout is not None

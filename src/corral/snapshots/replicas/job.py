@@ -25,7 +25,8 @@ def run(order: Sending) -> Replica:
         os.read(0, 1)
         sender.should_stop = True
 
-    sender = Sender(Subject(GUEST + order.uuid, order.mounts), order.target, lambda _: None, order.bandwidth)
+    subject = Subject(GUEST + order.uuid, order.mounts)
+    sender = Sender(subject, order.target, lambda _: None, order.bandwidth, was_sent=order.was_sent)
     threading.Thread(target=watch, daemon=True).start()
     try:
         reason = sender.send().replica(order.target).error

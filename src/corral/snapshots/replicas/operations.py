@@ -122,9 +122,9 @@ def _described_point(point: Point) -> dict[str, Any]:
 
 
 def sender(
-    subject: Subject, target: str, tell: Callable[[str], None], bandwidth: int = 0, *, takes_over: bool = False
+    subject: Subject, target: str, tell: Callable[[str], None], bandwidth: int = 0, **options: bool
 ) -> sending.Sender:
-    return sending.Sender(subject, target, tell, bandwidth, takes_over=takes_over)
+    return sending.Sender(subject, target, tell, bandwidth, **options)
 
 
 def receive(directory: Path) -> bool:

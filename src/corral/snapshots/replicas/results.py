@@ -72,12 +72,14 @@ class Replica(msgspec.Struct, frozen=True):
 
 
 class Sending(msgspec.Struct, frozen=True):
-    """The order for a scheduled transfer. `mounts` has the mount point of each datastore that works."""
+    """The order for a scheduled transfer. `mounts` has the mount point of each datastore that works. `was_sent`
+    is set if the record of the guest shows a point in the target."""
 
     uuid: str
     target: str
     bandwidth: int
     mounts: dict[str, str]
+    was_sent: bool = False
 
 
 class Result(msgspec.Struct, frozen=True):

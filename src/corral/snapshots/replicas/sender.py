@@ -101,16 +101,18 @@ def connected(target: str, bandwidth: int) -> Iterator[Link]:
 @final
 class Sender:
     """`target` is a result of `normalized`. Any thread may set `should_stop`. With `takes_over`, it also sends after
-    another cluster has followed this one, and from a copy of a datastore."""
+    another cluster has followed this one, and from a copy of a datastore. `was_sent` is that of `Origin.refusal`."""
 
     def __init__(
-        self, subject: Subject, target: str, tell: content.Tell, bandwidth: int = 0, *, takes_over: bool = False
-    ) -> None:
+        self, subject: Subject, target: str, tell: content.Tell, bandwidth: int = 0, *, takes_over: bool = False,
+        was_sent: bool = False,
+    ) -> None:  # fmt: skip
         self._subject: Final = subject
         self._target: Final = target
         self._tell: Final = content.seldom(tell)
         self._bandwidth: Final = bandwidth
         self._takes_over: Final = takes_over
+        self._was_sent: Final = was_sent
         self.sent: Final = Sent()
         self.should_stop = False
         self.is_healing = False  # The last point of the target has failed a check, and has no successor yet.
@@ -201,7 +203,7 @@ class Sender:
             sent.warn(SAME_DATASTORE)
         with self._session(wanted) as (link, state):
             origin = Origin(self._subject, self._target, state)
-            if (refusal := origin.refusal(wanted.datastores)) and not self._takes_over:
+            if (refusal := origin.refusal(wanted.datastores, was_sent=self._was_sent)) and not self._takes_over:
                 raise ClusterError(refusal)
             if not name and not origin.is_foreign and wanted.order < state.order <= time.time():
                 raise ClusterError("the target has a later snapshot; make a new one, or name this one with --snapshot")

@@ -40,6 +40,10 @@ COPIED: Final = (
     "its datastore is a copy, or comes from another cluster, so it could replace the replica of the original; end its "
     "transfers here, or, if this cluster has the valid state, run `corral snapshot send --take-over`"
 )
+FOREIGN: Final = (
+    "its replica has an id that no datastore here has, so it may come from a copy of a LUN; end its transfers here, "
+    "or, if this cluster has the valid state, run `corral snapshot send --take-over`"
+)
 
 
 class Followed(msgspec.Struct, frozen=True):
@@ -92,11 +96,14 @@ class Origin:
                     self._copied.add((cluster, datastore))
         self.is_foreign: Final = bool(state.cluster) and state.cluster not in self._ids  # This is the newest point.
 
-    def refusal(self, datastores: Collection[str]) -> str:
-        """Returns why only an operator may send a snapshot that lies on these datastores, or ""."""
+    def refusal(self, datastores: Collection[str], *, was_sent: bool) -> str:
+        """Returns why only an operator may send a snapshot that lies on these datastores, or "". `was_sent` is set if
+        the record of a guest shows a point in the target. Unlike the ids, that record stays with a guest that moves."""
         if self._is_copy(datastores):
             return COPIED  # REPL-10
-        return TAKEN if self._is_followed() else ""  # REPL-7
+        if self._is_followed():
+            return TAKEN  # REPL-7
+        return FOREIGN if was_sent and self.is_foreign else ""  # REPL-10
 
     def _is_copy(self, datastores: Collection[str]) -> bool:
         """A copy gets an id of its own when it takes its first replica over. The id of its original stays, because
@@ -111,13 +118,11 @@ class Origin:
     def _is_followed(self) -> bool:
         """A cluster that has never sent the subject may begin, so a recovered site needs no option."""
         state = self._state
-        if state.cluster in self._ids:
-            return False
         if self.is_foreign and not self._ids.isdisjoint(state.followed):
             return True
         if self.is_foreign and self._ids and "" not in state.followed:
             return False
-        # Some points have no id, because a version before 0.5.0 has made them, or ours is lost.
+        # The ids decide nothing. A clone of this cluster has ours, ours may be lost, and points before 0.5.0 have none.
         own, held = self._subject.listing().snapshots, self._subject.held_for(self._target)
         offered = max([self._offered(), *(each.order for each in own if each.id in held)])
         if not offered and self.is_foreign and self._subject.was_used(self._target):  # A hold ends after two weeks.
@@ -133,8 +138,8 @@ class Origin:
         return max(filter(math.isfinite, orders))
 
     def offer(self, manifest: Manifest) -> Manifest:
-        """Returns the manifest for a point, and remembers it. On a full datastore the transfer goes on without that,
-        and possibly without an id."""
+        """Returns the manifest for a point, and remembers its order, or that of a newest point with our id if that is
+        higher. On a full datastore the transfer goes on without that, and possibly without an id."""
         own = self._state.cluster if self._state.cluster in self._ids else min(self._ids, default="")
         place, cluster = self._subject.place(manifest.datastore), own or secrets.token_hex(16)
         with suppress(OSError):
@@ -145,7 +150,9 @@ class Origin:
             if (site := _site_of(self._subject.mounts[manifest.datastore])) and path.read_bytes() != site:
                 path.write_bytes(site)
                 sync(path)
-            if manifest.order > self._offered():
-                (path := place / (OFFERED + digest(self._target))).write_text(repr(manifest.order))
+        order = max(manifest.order, self._state.order if self._state.cluster in self._ids else 0)
+        for _, place in self._subject.places() if order > self._offered() else ():
+            with suppress(OSError):  # A guest that returns to a former datastore must find no outdated order there.
+                (path := place / (OFFERED + digest(self._target))).write_text(repr(order))
                 sync(path)
         return msgspec.structs.replace(manifest, cluster=own or "")
