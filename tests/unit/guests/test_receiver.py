@@ -5,6 +5,7 @@ import fcntl
 import json
 import os
 import shutil
+import stat
 import time
 from pathlib import Path
 from types import SimpleNamespace
@@ -416,6 +417,12 @@ def test_only_damage_puts_a_point_in_doubt(site, code, is_damage, monkeypatch):
 def test_a_point_stays_while_it_is_read(site, monkeypatch, place):
     """Two later transfers of each guest, and the end of their snapshots, fall into the first read of data."""
 
+    def flock_of_nfs(file, mode, flock=fcntl.flock):
+        """Other machines do not see the lock of a directory."""
+        if not stat.S_ISDIR(os.fstat(file).st_mode):
+            assert not mode & fcntl.LOCK_EX or fcntl.fcntl(file, fcntl.F_GETFL) & os.O_ACCMODE != os.O_RDONLY
+            flock(file, mode)
+
     def read(*arguments, read=os.preadv):
         monkeypatch.setattr(os, "preadv", read)
         for hours in (1, 30 * 24):
@@ -434,6 +441,7 @@ def test_a_point_stays_while_it_is_read(site, monkeypatch, place):
     first = site.points()[0].path
     monkeypatch.setattr(operations, "raise_on_signals", lambda: None)
     monkeypatch.setattr(os, "preadv", read)
+    monkeypatch.setattr(fcntl, "flock", flock_of_nfs)
     if place == "receiver":
         intact, *faults = operations.verify_points(str(site.target), print)
         assert (intact, faults) == ([str(first), str(site.points()[-1].path)], [{}, {}])
@@ -443,6 +451,14 @@ def test_a_point_stays_while_it_is_read(site, monkeypatch, place):
         operations.recover(str(first), str(site.target.with_name("got")), None, "", print, bool)
     assert first.exists()
     assert ({*map(try_to_send, guests)}, first.exists()) == ({""}, False)
+
+
+def test_a_point_without_its_note_expires(site, monkeypatch):
+    for data in (b"1", b"2"):
+        send(site, data)
+    ((first := site.points()[0].path) / points.NOTE).unlink()
+    shift_clock(monkeypatch, 30 * 24)
+    assert (try_to_send(site), first.exists()) == ("", False)
 
 
 def test_a_point_that_is_deleted_while_it_is_read_is_not_damaged(site):

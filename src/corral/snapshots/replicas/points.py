@@ -101,11 +101,25 @@ class Point:
 
     @contextmanager
     def kept(self) -> Iterator[None]:
-        """Keeps this point from expiring during the block. It is read all the same where that is not possible."""
+        """Keeps this point from expiring during the block. It is read all the same where that is not possible.
+
+        The lock is that of the note, because on corral and NFS the lock of a directory holds only on one machine."""
         with ExitStack() as stack:
             with suppress(OSError):
-                try_lock(stack.enter_context(opened(self.path)), KEEP_S, fcntl.LOCK_SH)
+                try_lock(stack.enter_context(opened(self.path / NOTE)), KEEP_S, fcntl.LOCK_SH)
             yield
+
+    def lock_unless_kept(self, locks: ExitStack) -> bool:
+        """Returns False if the point is `kept`. Otherwise no reader can keep it until `locks` is closed. No command
+        reads a point whose note cannot be opened."""
+        for mode in (os.O_RDWR, os.O_RDONLY):  # Only NFS needs the right to write for an exclusive lock.
+            try:
+                note = os.open(self.path / NOTE, mode | os.O_NOFOLLOW | os.O_NONBLOCK)
+            except OSError:
+                continue
+            locks.callback(os.close, note)
+            return try_lock(note, 0)
+        return True
 
     @cached_property
     def note(self) -> Note:
@@ -323,9 +337,10 @@ def prune(subject: Path, points: list[Point], now: float, *, is_intact: bool) ->
     dates = [each.dates for each in points]
     old = expiry.expired(dates if is_intact else dates[:-1], _rule_of(subject), now)
     with ExitStack() as locks:
-        unused = (index for index in old if try_lock(locks.enter_context(opened(points[index].path)), 0))
+        unused = (index for index in old if points[index].lock_unless_kept(locks))
         for index in islice(expiry.dispensable(dates, unused), PRUNED_MAX):
             points[index].path.rename(trash)
+            locks.close()  # NFS removes no directory that has an open file.
             sync_directory(subject)  # No crash may leave a point without some of its files (REPL-1).
             shutil.rmtree(trash)
     for marker in markers_in(subject):
