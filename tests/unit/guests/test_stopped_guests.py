@@ -2,6 +2,7 @@
 
 import os
 import time
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -22,7 +23,8 @@ CHANGES = {
     "a missing image": (lambda top, _: (top / "disk").unlink(), False),
     "a further file": (lambda _, sources: sources.append(Source("data/nvram", "data")), False),
     "another guest starts from the template": (lambda top, _: (top / "template").chmod(0o444), True),
-    "another guest writes a shared disk": (lambda top, _: (top / "shared").write_bytes(b"new"), True),
+    "a write to a shared disk": (lambda top, _: (top / "shared").write_bytes(b"new"), False),
+    "a write to a read-only disk": (lambda top, _: (top / "template").write_bytes(b"new"), False),
     "a deleted snapshot": (lambda top, _: next(top.glob(".snapshots/*/*.manifest")).unlink(), False),
 }
 
@@ -40,17 +42,27 @@ def guest(tmp_path, monkeypatch):
     work = SimpleNamespace(
         subject=site.subject, files=SimpleNamespace(sources=lambda _: sources, item_path=lambda it: it[1:])
     )
-    xml = xml_with("<disk type='file'><source file='/data/shared'/><target dev='vdb'/><shareable/></disk>")
-    record = SimpleNamespace(captured_at=int(manifest.time), definition=SimpleNamespace(xml=xml))
-    return SimpleNamespace(
-        sources=sources, time=manifest.time, is_unchanged=lambda now: Work.is_unchanged(work, record, now)
+    xml = xml_with(
+        "<disk type='file'><source file='/data/shared'/><target dev='vdb'/><shareable/></disk>"
+        "<disk type='file'><source file='/data/template'/><target dev='vdc'/><readonly/></disk>"
     )
+    record = SimpleNamespace(captured_at=int(manifest.time), definition=SimpleNamespace(xml=xml))
+    other = SimpleNamespace(definition=record.definition, runners=())
+    is_unchanged = partial(Work.is_unchanged, work, record, [other])
+    return SimpleNamespace(sources=sources, time=manifest.time, other=other, is_unchanged=is_unchanged)
 
 
 @pytest.mark.parametrize(("change", "is_unchanged"), CHANGES.values(), ids=CHANGES)
 def test_a_change_is_noticed(guest, tmp_path, change, is_unchanged):
     change(tmp_path, guest.sources)
     assert guest.is_unchanged(time.time()) == is_unchanged, "REPL-4"
+
+
+@pytest.mark.parametrize("name", ["shared", "template"])
+def test_only_a_disk_that_a_running_guest_writes_is_left_out(guest, tmp_path, name):
+    guest.other.runners = ("a host",)
+    (tmp_path / name).write_bytes(b"new")
+    assert guest.is_unchanged(time.time()) == (name == "shared"), "REPL-4"
 
 
 def test_a_change_time_in_the_future_causes_no_series_of_snapshots(guest, tmp_path):

@@ -26,7 +26,6 @@ from corral.guests.serving.service import Service
 from corral.snapshots import inventory, retention
 from corral.snapshots.definition import Definition
 from corral.snapshots.draft import Draft, Source
-from corral.snapshots.inventory import Kind, Role
 from corral.snapshots.manifest import Consistency
 from corral.snapshots.subject import GUEST, Subject
 
@@ -62,18 +61,19 @@ class Work:
     async def sources(self, definition: Definition, *, skips_missing: bool = False) -> list[Source]:
         return await self.in_thread(self.files.sources)(definition, skips_missing=skips_missing)
 
-    def is_unchanged(self, guest: Guest, now: float) -> bool:
+    def is_unchanged(self, guest: Guest, others: Sequence[Guest], now: float) -> bool:
         """Returns whether the files of a stopped guest are still those of the snapshot of `captured_at`. This blocks.
 
         A program can set the modification time back, so the change time counts too, unless it lies in the future. That
         of a file which the guest only reads does not count, because libvirt changes it at the start of other guests.
-        A disk that other guests may write does not count at all."""
+        A disk that one of the `others` writes now counts only after that guest has stopped."""
         found = [each for each in self.subject.listing().snapshots if int(each.time) == guest.captured_at]
         if not found:
             return False
         last = found[-1]
-        disks = (each for each in inventory.files(guest.definition.xml) if each.kind is Kind.DISK)
-        shared = {self.files.item_path(each.value) for each in disks if each.role in (Role.SHARED, Role.READ)}
+        running = (each.definition.xml for each in others if each.runners)
+        busy = {each.value for xml in running for each in inventory.files(xml) if each.is_written}
+        shared = {self.files.item_path(it.value) for it in inventory.files(guest.definition.xml) if it.value in busy}
         items = [each for each in last.items if each.path not in shared]
         with suppress(FileNotFoundError):
             paths = {each.path for each in self.files.sources(guest.definition)} - shared
@@ -269,8 +269,8 @@ class GuestSnapshots:
             wait = min(every, RETRY_S)
             try:
                 with catching_bugs(uuid):
-                    work = Work(service, uuid)
-                    is_unchanged = await work.in_thread(work.is_unchanged)(guest, service.machine.time_of_day())
+                    work, others = Work(service, uuid), [*service.records.guests.values()]
+                    is_unchanged = await work.in_thread(work.is_unchanged)(guest, others, service.machine.time_of_day())
                 if not is_unchanged:
                     await service.change(
                         uuid, lambda now: replace(now, captured_at=0) if now.captured_at == guest.captured_at else now
