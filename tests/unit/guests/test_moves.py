@@ -23,6 +23,7 @@ from corral.guests.pure import intent
 from corral.guests.pure.records import Guest, Host, MoveOrder, Moving, Records, Stage
 from corral.guests.pure.status import GuestStatus, HostStatus, Overview
 from corral.snapshots import definition, qcow2
+from corral.snapshots.replicas import sites
 from corral.snapshots.subject import Subject
 from tests.support.plants.beside import caught_by
 from tests.unit.guests.domains import UUID, xml_with
@@ -224,6 +225,16 @@ def test_a_change_of_an_image_during_its_copy_is_noticed(mounts):
     (mounts["old"] / "disk").write_text("resized")
     with pytest.raises(ClusterError, match="has changed"):
         files.verify(moving.files)
+
+
+def test_a_move_takes_the_id_for_replicas_along_unless_it_is_that_of_another_site(mounts, monkeypatch):
+    monkeypatch.setattr(sites, "_site_of", os.fsencode)
+    (ids := mounts["old"] / ".snapshots").mkdir(0o700)
+    (ids / f"cluster-{'a' * 32}").write_text(str(mounts["old"]))
+    (ids / f"cluster-{'b' * 32}").write_text("the original of a copy")
+    files, moving, _ = planned(mounts, guest_with(mounts, disk=""))
+    list(files.copy(moving, *moving.files))
+    assert contents(mounts["new"] / ".snapshots") == {f"cluster-{'a' * 32}": str(mounts["new"])}, "REPL-10"
 
 
 def test_a_running_guest_keeps_the_files_that_no_block_job_can_move(mounts):

@@ -59,7 +59,7 @@ def test_a_copy_is_refused_until_it_takes_over(site):
 
 @caught_by("REPL-10", test_a_copy_is_refused_until_it_takes_over)
 def test_plant_the_sender_leaves_its_id_unbound(monkeypatch):
-    source.rewrite(monkeypatch, sites.Origin, "offer", "path.write_bytes(site)", "pass")
+    source.rewrite(monkeypatch, sites.Origin, "offer", "_bind(path)", "pass")
 
 
 def test_a_copy_takes_over_with_the_snapshot_that_the_target_has(site):

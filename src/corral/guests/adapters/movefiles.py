@@ -30,6 +30,7 @@ from corral.snapshots.inventory import Kind, Reference, Role
 from corral.snapshots.owners import give, owner_at, owner_of
 from corral.snapshots.paths import is_dir, is_file, lexists, matching
 from corral.snapshots.replicas.results import sendable
+from corral.snapshots.replicas.sites import carry_ids
 from corral.snapshots.space import left_on
 from corral.snapshots.sparse import covered, data_in, drop_zeros
 from corral.snapshots.subject import OF_CORRAL, SNAPSHOTS, Pinned, Subject, opened, sync
@@ -220,6 +221,7 @@ class MoveFiles:
     @contextmanager
     def _creating(self, moving: Moving, file: MovedFile) -> Iterator[tuple[int, int]]:
         """Yields the descriptors of the old and of the new file. The new one then gets its owner and name, durably."""
+        carry_ids(self._subject, _datastore(file.old), _datastore(file.new))
         models = dict(zip(self._subject.original(file.new).parents, PurePath(file.old).parents, strict=False))
 
         def make_directory(place: Pinned) -> None:

@@ -13,7 +13,7 @@ import errno
 import math
 import os
 import secrets
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, final
@@ -74,6 +74,34 @@ def _site_of(mountpoint: str) -> bytes:
     return b""
 
 
+def _ids_on(mountpoint: str) -> Iterator[tuple[str, bool]]:
+    """Yields each id on a datastore, and whether it belongs to this cluster."""
+    for path in matching(Path(mountpoint, DIRECTORY), ID_PATTERN):
+        site = _site_of(mountpoint)
+        yield path.name.removeprefix(ID_PREFIX), not site or path.read_bytes() in (b"", site)
+
+
+def _create_id(subject: Subject, datastore: str, cluster: str) -> Path:
+    if not exists(path := subject.place(datastore).with_name(ID_PREFIX + cluster)):
+        path.parent.mkdir(0o700, exist_ok=True)
+        path.touch()
+        sync(path.parent)
+    return path
+
+
+def _bind(path: Path) -> None:
+    if (site := _site_of(str(path.parents[1]))) and path.read_bytes() != site:
+        path.write_bytes(site)
+        sync(path)
+
+
+def carry_ids(subject: Subject, source: str, destination: str) -> None:
+    """Gives the ids of this cluster to the datastore to which a guest moves, because the other one may be removed."""
+    for cluster, is_own in _ids_on(subject.mounts[source]):
+        if is_own:
+            _bind(_create_id(subject, destination, cluster))
+
+
 @final
 class Origin:
     """The sender's knowledge of its own points of a subject in a target, whose `state` it has just got.
@@ -88,9 +116,8 @@ class Origin:
         self._ids: Final[set[str]] = set()
         self._copied: Final[set[tuple[str, str]]] = set()  # Each id of another site is here with its datastore.
         for datastore, mountpoint in subject.mounts.items():
-            for path in matching(Path(mountpoint, DIRECTORY), ID_PATTERN):
-                cluster, site = path.name.removeprefix(ID_PREFIX), _site_of(mountpoint)
-                if not site or path.read_bytes() in (b"", site):
+            for cluster, is_own in _ids_on(mountpoint):
+                if is_own:
                     self._ids.add(cluster)
                 else:
                     self._copied.add((cluster, datastore))
@@ -141,15 +168,10 @@ class Origin:
         """Returns the manifest for a point, and remembers its order, or that of a newest point with our id if that is
         higher. On a full datastore the transfer goes on without that, and possibly without an id."""
         own = self._state.cluster if self._state.cluster in self._ids else min(self._ids, default="")
-        place, cluster = self._subject.place(manifest.datastore), own or secrets.token_hex(16)
         with suppress(OSError):
-            if not exists(path := place.with_name(ID_PREFIX + cluster)):  # The id follows a guest that moves.
-                path.touch()
-                sync(path.parent)
+            path = _create_id(self._subject, manifest.datastore, cluster := own or secrets.token_hex(16))
             own = cluster
-            if (site := _site_of(self._subject.mounts[manifest.datastore])) and path.read_bytes() != site:
-                path.write_bytes(site)
-                sync(path)
+            _bind(path)
         order = max(manifest.order, self._state.order if self._state.cluster in self._ids else 0)
         for _, place in self._subject.places() if order > self._offered() else ():
             with suppress(OSError):  # A guest that returns to a former datastore must find no outdated order there.
