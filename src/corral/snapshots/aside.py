@@ -75,12 +75,12 @@ def describe(
 
     draft.require_possible(subject, sources)
     items, identity, now = tuple(it.item(Owner(0, 0, 0), 0, 0) for it in sources), draft.new_identity(), time.time()
+    directories = draft.directories_of(subject, sources)
     former = Manifest(
         *identity, name=name, subject=title, datastore=items[0].datastore, time=now, consistency=consistency,
-        is_automatic=False, items=items, directories=draft.owners_above(subject, items), definition=definition,
+        is_automatic=False, items=items, directories=directories.owners, definition=definition,
         order=next_order(subject.listing().snapshots, now), omitted=tuple(omitted),
-        generation="" if definition else subject.generation(),
-        above=() if definition else draft.owners_from_top(subject),
+        generation=directories.generation, above=directories.above,
     )  # fmt: skip
     draft.encoded(former := replace(former, items=tuple(map(present, items))))
     return former

@@ -169,8 +169,8 @@ def _repeated(subject: Subject, step: Callable[[Inventory], bool | None]) -> Inv
         if not is_dir(subject.original()):
             raise ClusterError("a program has just removed it")
     raise ClusterError(
-        f"programs have created, renamed or removed files in it during each attempt for {ATTEMPTS_S} s; pause them "
-        "with --before and --after"
+        f"programs have created, renamed or removed files in it, or changed their attributes, during each attempt for "
+        f"{ATTEMPTS_S} s; pause them with --before and --after"
     )
 
 

@@ -19,6 +19,7 @@ from corral.snapshots.manifest import Consistency, Item, Manifest, Owner, check_
 from corral.snapshots.owners import owner_of
 from corral.snapshots.subject import (
     FREE_MIN,
+    GUEST,
     IMMUTABLE,
     MANIFEST_MAX,
     USAGE,
@@ -66,7 +67,7 @@ def new_identity() -> tuple[str, str]:
 
 
 def owners_above(
-    subject: Subject, items: Iterable[Item], missing: Callable[[str], Owner] | None = None
+    subject: Subject, items: Iterable[Item | Source], missing: Callable[[str], Owner] | None = None
 ) -> dict[str, Owner]:
     """Returns the owner of each directory of these items. `missing` returns that of a path which does not exist."""
     found = {}
@@ -81,13 +82,27 @@ def owners_above(
     return found
 
 
-def owners_from_top(subject: Subject) -> tuple[Owner, ...]:
+def _owners_from_top(subject: Subject) -> tuple[Owner, ...]:
     """Returns the owners of the directory of a subject, and of each one above it on its datastore."""
     top, found = subject.original(), []
     for each in (it for it in (top, *top.parents) if it.is_relative_to(*subject.mounts.values())):
         with opened(each) as descriptor:
             found.append(owner_of(descriptor))
     return tuple(found)
+
+
+class Directories(NamedTuple):
+    """The fields `directories`, `above` and `generation` of a manifest."""
+
+    owners: dict[str, Owner]
+    above: tuple[Owner, ...] = ()
+    generation: str = ""
+
+
+def directories_of(subject: Subject, sources: Iterable[Source]) -> Directories:
+    if subject.key.startswith(GUEST):
+        return Directories(owners_above(subject, sources))
+    return Directories(owners_above(subject, sources), _owners_from_top(subject), subject.generation())
 
 
 def require_possible(subject: Subject, sources: Sequence[Source]) -> None:
@@ -167,8 +182,8 @@ class Draft:
         self._id, self._uuid = new_identity()
         self._main: Final = sources[0].datastore
         self._clones: Final[dict[Source, Clone]] = {}
-        self._finished: Final[dict[Source, int]] = {}  # Each file has the time of its last change.
-        self._owners: Final[dict[Source, Owner]] = {}
+        self._finished: Final[dict[Source, tuple[Owner, int]]] = {}  # The number is the time of the last change.
+        self._directories = Directories({})
         self._remarks: Final[list[str]] = []
         self.time = 0.0
 
@@ -186,7 +201,6 @@ class Draft:
         for source in (each for each in sources if each not in self._clones):
             (target := self._target(source)).parent.mkdir(0o700, parents=True, exist_ok=True)
             with self._subject.pinned(source.path) as place, opened(place) as descriptor:
-                self._owners[source] = owner_of(descriptor)
                 self._clones[source] = Clone(Pinned(f"/proc/self/fd/{descriptor}", place.shown), target, private=True)
 
     def _original(self, source: Source) -> Path:
@@ -203,29 +217,45 @@ class Draft:
             waiting -= {each for each in clones if each.prepare()}  # The ready ones must keep up too.
 
     def finish(self, sources: Sequence[Source]) -> None:
-        """Completes the clones, which fixes their content. The caller keeps the guest from writing meanwhile."""
+        """Completes the clones, which fixes their content and their owners. The caller keeps the guest from writing."""
         self.time = time.time()
         self._follow(sources)
+        self._directories = directories_of(self._subject, sources)
         for source in sources:
             self._finish(source)
 
     def _finish(self, source: Source) -> None:
         if source not in self._finished:
-            status = self._clones[source].source_status()
-            self._clones[source].finish()
-            self._finished[source] = status.st_mtime_ns
+            clone = self._clones[source]
+            attributes = owner_of(clone.source_fileno()), clone.source_status().st_mtime_ns
+            clone.finish()
+            self._finished[source] = attributes
 
     def finish_together(self, inventory: Inventory, limit: float | None) -> bool:
         """Completes the clones at a moment at which the directory is as in its inventory. Returns False if it has
-        changed since that was taken. Raises as `Clone.finish_together` does."""
+        changed since that was taken, or if the owners differ before and after that moment. Raises as
+        `Clone.finish_together` does."""
+
+        def owners() -> tuple[list[Owner], Directories]:
+            return [owner_of(each.source_fileno()) for each in clones], directories_of(self._subject, sources)
+
+        if not self._clones:  # The last attempt has dropped them.
+            self.prepare(inventory.sources)
         self._follow(sources := inventory.sources)
-        clones, self.time = [self._clones[each] for each in sources], time.time()
+        clones = [self._clones[each] for each in sources]
         inodes = [each.source_status().st_ino for each in clones]
         if not inodes or inodes != [inventory.inodes[each.path] for each in sources]:
             return False
-        if times := Clone.finish_together(clones, inventory.entries, limit):
-            self._finished.update(zip(sources, times, strict=True))
-        return bool(times)
+        before, self.time = owners(), time.time()
+        if not (times := Clone.finish_together(clones, inventory.entries, limit)):
+            return False
+        with suppress(FileNotFoundError):
+            if owners() == before:
+                files, self._directories = before
+                self._finished.update(zip(sources, zip(files, times, strict=True), strict=True))
+                return True
+        self._follow(())  # No clone can be finished twice.
+        return False
 
     def commit(
         self, subject: str, consistency: Consistency, definition: Definition | None = None, omitted: Sequence[str] = ()
@@ -240,10 +270,9 @@ class Draft:
         manifest = Manifest(
             id=self._id, uuid=self._uuid, name=name, subject=subject, datastore=self._main, time=self.time,
             consistency=consistency, is_automatic=bool(self._rule), items=items,
-            directories=owners_above(self._subject, items), definition=definition,
+            directories=self._directories.owners, definition=definition,
             order=next_order(earlier, self.time), omitted=tuple(omitted), series=self._series,
-            generation="" if definition else self._subject.generation(),
-            above=() if definition else owners_from_top(self._subject),
+            generation=self._directories.generation, above=self._directories.above,
         )  # fmt: skip
         publish(self._subject, manifest)
         expired = self._subject.prune(self._rule, manifest, self._schedule) if self._rule else []
@@ -254,8 +283,8 @@ class Draft:
     def _keep(self, source: Source) -> Item:
         size = self._clones[source].keep()
         self._clones[source].close()
-        item = source.item(self._owners[source], size, self._finished[source])
-        target = self._target(source)
+        owner, mtime_ns = self._finished[source]
+        item, target = source.item(owner, size, mtime_ns), self._target(source)
         item = self._redirected(item, target) if item.named else self._with_needs(item, target)
         with opened(target) as descriptor:
             protect(descriptor)

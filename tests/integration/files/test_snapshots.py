@@ -10,7 +10,7 @@ import subprocess
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager, nullcontext, suppress
+from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
 from functools import partial
 from itertools import count, product
 from pathlib import Path
@@ -176,6 +176,43 @@ def test_the_commands_surround_the_last_step_and_a_failure_leaves_no_snapshot(im
     assert "--after has failed" in images.refused("create", "--after", "false")
     assert [*images.listed()] == ["good"]
     assert len(os.listdir(images.subject().place("home"))) == 4
+
+
+@pytest.mark.parametrize("when", ["--before", "just before", "just after"])
+def test_the_owners_are_those_of_the_moment(images, monkeypatch, when):
+    def finish_together(*arguments, finish=corral.Clone.finish_together):
+        holds.append(when)
+        if holds == ["just before"]:
+            subprocess.run(hide, shell=True, check=True)
+        times = finish(*arguments)
+        if holds == ["just after"]:
+            subprocess.run(hide, shell=True, check=True)
+        (images.path(2) / "a.raw").rename(images.path(2) / f"renamed{len(holds)}")  # This causes no repetition.
+        (images.path(2) / "a.raw").touch()
+        return times
+
+    holds, hide = [], f'cd "{images.path(2)}"; chmod 700 . below small; echo secret > small'
+    monkeypatch.setattr(corral.Clone, "finish_together", finish_together)
+    before, after = hide if when == "--before" else "", f'rm -r "{images.path()}"'
+    directories.create(subject := images.subject(), "first", None, before, after)
+    subject.unlock()
+    small = (made := subject.find("first")).items[-1]
+    modes = {small.owner.mode, made.directories["below"].mode, made.above[0].mode}
+    assert (subject.path_of(made, small).read_text(), modes, len(holds)) == ("secret\n", {0o700}, 1 if before else 2)
+
+
+def test_a_single_clone_has_the_owners_of_its_last_step(images):
+    (subject := images.subject()).lock(["home"])
+    with closing(Draft(subject, sources := directories.sources_of(subject), "first", None)) as made:
+        made.prepare(sources)
+        for name in ("below", "below/b.raw"):
+            (images.path(2) / name).chmod(0o700)
+        made.finish(sources)
+        shutil.rmtree(images.path() / "below")
+        made.commit(images.name, "each file")
+    subject.unlock()
+    first = subject.find("first")
+    assert (first.items[1].owner.mode, first.directories["below"].mode) == (0o700, 0o700)
 
 
 def test_retention_a_full_datastore_and_two_operators(images, monkeypatch):

@@ -184,6 +184,10 @@ class Clone:
         with self._explained():
             return os.fstat(self._reader)
 
+    def source_fileno(self) -> int:
+        """Returns the descriptor of the open source, which is valid until `close`."""
+        return self._reader
+
     def target_status(self) -> os.stat_result:
         with self._explained():
             return os.fstat(self._writer)
