@@ -18,7 +18,7 @@ from corral.snapshots import restore_notes, restoring, retention
 from corral.snapshots.draft import DEPTH_MAX, FILES_MAX, Draft, Inventory, Source
 from corral.snapshots.manifest import Consistency, Manifest
 from corral.snapshots.paths import exists, is_dir
-from corral.snapshots.restore_notes import HIDDEN, Outcome
+from corral.snapshots.restore_notes import HIDDEN, Exchange, Outcome
 from corral.snapshots.restore_phases import NEXT, Next
 from corral.snapshots.subject import GUEST, MIXED, OF_CORRAL, Subject
 
@@ -242,10 +242,9 @@ def create(subject: Subject, name: str, rule: retention.Rule | None, before: str
     if not lock(subject):
         mixed = (place / MIXED for _, place in subject.places() if exists(place / MIXED))
         notes = " ".join(map(str, (*restore_notes.notes(subject), *mixed, *subject.restore_markers())))
-        raise ClusterError(
-            f"a restore of it was interrupted; repeat `corral snapshot restore`, or accept its files as they are by "
-            f"removing {notes}"
-        )
+        has_left = isinstance(restore_notes.progress(subject).note, Exchange)  # Only the note can fill those places.
+        other = "" if has_left else f", or accept its files as they are by removing {notes}"
+        raise ClusterError(f"a restore of it was interrupted; repeat `corral snapshot restore`{other}")
     earlier = of_earlier(subject, snapshots := subject.listing().snapshots)
     remark = (
         f"the other snapshots of this path belong to an earlier directory ({len(earlier)}); see `corral snapshot list`"

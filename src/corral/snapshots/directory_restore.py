@@ -221,21 +221,24 @@ def resume(subject: Subject, require_unused: Callable[[Sequence[Path]], None], t
 
 def _require_saved(subject: Subject, note: restore_notes.Restore, check: Callable[[Collection[str]], None]) -> None:
     """Raises ClusterError if completing the restore `note` would lose data. Each file that it has not replaced yet must
-    be unused, and equal to its clone in the snapshot that the restore has made first."""
+    be unused, and equal to its clone in the snapshot that the restore has made first. Where a file has left, nothing
+    is replaced, so a newcomer there must not keep the other places empty."""
+    clones = zip(note.paths, note.inodes or (), strict=True)
+    inodes = {path: inode for path, inode in clones if not (isinstance(note, Exchange) and path in note.vacant)}
 
     def versions() -> list[tuple[int, int]]:
-        files = (each.lstat() for each in map(subject.original, note.paths) if lexists(each))
+        files = (each.lstat() for each in map(subject.original, inodes) if lexists(each))
         return [(each.st_ino, each.st_ctime_ns) for each in files]
 
-    check(note.paths)
+    check(inodes)
     name, before = restoring.safety_name(note.id), versions()
     safeties = (each for each in subject.listing().snapshots if each.name.startswith(name))
     saved = {item.path: subject.path_of(each, item) for each in safeties for item in each.items}
-    for path, inode in zip(note.paths, note.inodes or (), strict=True):
+    for path, inode in inodes.items():
         with suppress(FileNotFoundError), subject.pinned(path) as place, opened(place) as file:
             if os.fstat(file).st_ino != inode and not _is_equal(file, place, saved.get(path)):
                 raise ClusterError(f"no snapshot has the present content of {place}")
-    check(note.paths)  # A guest may have started during the comparison.
+    check(inodes)  # A guest may have started during the comparison.
     if versions() != before:
         raise ClusterError("a program has just changed one of its files")
 

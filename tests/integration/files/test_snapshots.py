@@ -590,6 +590,22 @@ def test_a_guest_that_starts_during_the_comparison_keeps_its_files(images, lost_
     assert disk.stat().st_ino == inode, "SNAP-2"
 
 
+def test_a_newcomer_keeps_no_other_file_from_its_place(images, lost_host, monkeypatch):
+    def check(paths):
+        assert small not in paths
+
+    subject = lose_the_host_after_a_rename(images, monkeypatch)
+    (small := images.path() / "small").write_text("3")
+    with pytest.raises(corral.ClusterError, match=r"another program has made .*/small"):
+        directory_restore.resume(subject, check, print)
+    assert images.bytes() == {"1", "3"}, "SNAP-2"
+    with pytest.raises(corral.ClusterError, match=r"repeat `corral snapshot restore`$"):
+        directories.create(subject, "second", None, "", "")
+    directory_restore.restore(subject, "first", lambda _: None)
+    subject.unlock()
+    assert (images.bytes(), content_of(subject, subject.listing().snapshots[2])) == ({"1"}, {b"3"}), "SNAP-9"
+
+
 def limit(images, size):
     command("gfs", "quota", "on", str(images.mounted.mount(1)))
     command("gfs", "quota", "set", str(images.path()), "--directory", f"--size={size}")
