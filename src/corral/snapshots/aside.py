@@ -257,8 +257,16 @@ def bring_back(
 
 def seal(subject: Subject, former: Manifest) -> None:
     """Leaves the files to their snapshots for good, and protects them like those of any other snapshot."""
-    _seal(subject, former)
-    _keep_newcomers(subject, former)
+    try:
+        _seal(subject, former)
+        _keep_newcomers(subject, former)
+    except OSError as error:
+        if not lacks_space(error):
+            raise
+        raise ClusterError(
+            f"there is no room to complete the snapshot {former.name}: {error.strerror}. Delete another snapshot or "
+            "free other space, and run `corral snapshot list`"
+        ) from None
 
 
 def _release(kept: Path, target: Path) -> None:

@@ -225,9 +225,14 @@ def is_being_restored(subject: Subject) -> bool:
 
 
 def lock(subject: Subject) -> bool:
-    """Locks a directory, and ends an interrupted restore that has replaced no file or all of them. That changes no file
-    which a guest may have used since. Returns whether the directory has one state."""
+    """Locks a directory, and calls `end_whole`."""
     subject.lock(subject.mounts)
+    return end_whole(subject)
+
+
+def end_whole(subject: Subject) -> bool:
+    """Ends an interrupted restore that has replaced no file or all of them. That changes no file which a guest may have
+    used since. Returns whether the directory has one state. The caller has the lock."""
     if (state := _state_of_files(subject)) in WHOLE:
         restore_notes.conclude(subject, is_done=state == "done")
         restoring.forget(subject)

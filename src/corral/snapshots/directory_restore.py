@@ -196,11 +196,11 @@ def _is_of_other_directory(subject: Subject, note: Exchange) -> bool:
 
 
 def resume(subject: Subject, require_unused: Callable[[Sequence[Path]], None], tell: Callable[[str], object]) -> None:
-    """Completes or undoes a restore that has left the files in a mixed state, because its host was lost (SNAP-2). If
-    there is no such restore, this function does nothing, and takes no lock.
+    """Completes or undoes a restore that has begun to replace files, and whose host was lost or lacked space (SNAP-2).
+    If there is no such restore, this function does nothing, and takes no lock.
 
     A guest may have run since. So it raises ClusterError rather than replace a file that is open or has changed."""
-    if left_as(subject) != "mixed" or restore_notes.is_mixed(subject):
+    if left_as(subject) not in ("mixed", "done") or restore_notes.is_mixed(subject):
         return
     directory = _Directory(subject, require_unused)
     try:

@@ -7,7 +7,7 @@ from typing import Any
 
 import corral
 from corral import ClusterError
-from corral.snapshots import directories, directory_restore, identity, inventory, names, retention, space
+from corral.snapshots import directories, directory_restore, identity, inventory, names, retention, room, space
 from corral.snapshots.manifest import Manifest, check_name
 from corral.snapshots.restore_notes import last_restore
 from corral.snapshots.restore_plan import Adoption, Plan
@@ -50,10 +50,13 @@ def opened(
 def delete(subject: Subject, name: str, confirm: Callable[[], object]) -> list[str]:
     snapshot = name if name in subject.manifests() else subject.find(name).id  # The name may pass on meanwhile.
     confirm()
-    if subject.key.startswith(GUEST):
-        subject.lock()
-    else:
-        directories.lock(subject)
+    subject.lock()
+    try:
+        if not subject.key.startswith(GUEST):
+            directories.end_whole(subject)
+    except (ClusterError, OSError) as error:
+        if not room.lacks_space(error):  # The deletion makes the room, and a later command ends that restore.
+            raise
     subject.delete(snapshot)
     return [f"the snapshot {name} is deleted"]
 

@@ -1051,6 +1051,26 @@ def test_a_late_write_through_another_name_is_kept(images, lost_host, monkeypatc
         assert content_of(subject, former) == {b"2"}, "SNAP-1"
 
 
+def test_a_snapshot_can_be_deleted_while_a_restore_lacks_the_space_to_end(images, lost_host, monkeypatch):
+    def commit(*arguments, commit=restoring.commit):
+        commit(*arguments)
+        log.write(b"3")  # The manifest must then get the new size.
+
+    subject = images.subject()
+    for name in ("old", "first"):
+        directories.create(subject, name, None, "", "")
+    with (images.path() / "small").open("ab", 0) as log, monkeypatch.context() as patch:
+        patch.setattr(restoring, "commit", commit)
+        patch.setattr(aside, "write_durably", Mock(side_effect=OSError(errno.ENOSPC, "No space left on device")))
+        with pytest.raises(corral.ClusterError, match=r"no room to complete the snapshot before-restore-"):
+            directory_restore.restore(subject, "first", lambda _: None)
+        operations.delete(subject, "old", lambda: None)
+    subject.unlock()
+    directory_restore.resume(subject, lambda _: None, print)
+    _, former = subject.listing().snapshots
+    assert (former.items[-1].size, restore_notes.notes(subject), listed_state(images)) == (11, [], "done")
+
+
 def test_no_synced_change_is_lost_during_snapshots_restores_and_kills(images, lost_host, monkeypatch, tmp_path):
     def make_clones(*arguments, make_clones=restoring.make_clones, **named):
         if lacks_room:
