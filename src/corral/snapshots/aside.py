@@ -36,6 +36,7 @@ from corral.snapshots.subject import IMMUTABLE, Pinned, Subject, flags_of, opene
 
 PREFIX: Final = "aside-"
 FURTHER_MAX: Final = 20  # One restore makes at most this number of snapshots of newcomers.
+NO_NEWCOMERS: Final = "files that no program has made during the restore"  # Such a snapshot omits these.
 
 
 @contextmanager
@@ -201,7 +202,7 @@ def _further(former: Manifest) -> Iterator[Manifest]:
         yield replace(
             former, id=f"{former.id[:-8]}{int(former.id[-8:], 16) ^ number:08x}", name=f"{former.name}-{number + 1}",
             uuid=str(uuid.uuid5(uuid.UUID(former.uuid), str(number))), items=items, time=former.time + number / 1000,
-            order=former.order + number / 1000, omitted=("files that no program has made during the restore",),
+            order=former.order + number / 1000, omitted=(NO_NEWCOMERS,),
         )  # fmt: skip
 
 

@@ -160,10 +160,7 @@ def restore(
             _run(directory.stage(manifest, plan, restore_id, safety, was_mixed=was_mixed))
     except (ClusterError, OSError) as error:
         if not has_succeeded:  # It goes on after a failure if the former files cannot return.
-            with suppress(ClusterError, OSError):
-                lines += restoring.about_safety(subject, restore_id)
-            if lines:
-                raise ClusterError("\n".join((str(error), *lines))) from None
+            restoring.raise_with_safety(subject, restore_id, error, lines)
             raise
     lines += (*restoring.about_safety(subject, restore_id), f"the snapshot {manifest.name} is restored")
     return Result(plan, [*lines, UNENDED] if is_being_restored(subject) else lines)

@@ -12,7 +12,7 @@ import os
 import secrets
 import stat
 import time
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
@@ -307,6 +307,23 @@ def safety_name(restore_id: str) -> str:
 
 
 def about_safety(subject: Subject, restore_id: str) -> list[str]:
-    """Returns sentences about the snapshots that a restore has made."""
-    made = (each for each in subject.listing().snapshots if each.name.startswith(safety_name(restore_id)))
-    return [line for each in made for line in (f"the snapshot {each.name} is made", *each.remarks)]
+    """Returns sentences about the snapshots that a restore has made, and about each newcomer that it has displaced."""
+    made, lines = [it for it in subject.listing().snapshots if it.name.startswith(safety_name(restore_id))], list[str]()
+    further = [each for each in made if aside.NO_NEWCOMERS in each.omitted]
+    content = "its former content again" if made == further else "the restored content"
+    for each in made:
+        lines += (f"the snapshot {each.name} is made", *each.remarks)
+        lines += (
+            f"{subject.original(item.path)} has {content}, and the snapshot {each.name} has the file that a program "
+            "has saved there during the restore"
+            for item in (each.items if each in further else ())
+        )
+    return lines
+
+
+def raise_with_safety(subject: Subject, restore_id: str, error: Exception, lines: Sequence[str] = ()) -> None:
+    """Raises the error of a restore with `lines` and the sentences of `about_safety`, unless there are none."""
+    with suppress(ClusterError, OSError):
+        lines = [*lines, *about_safety(subject, restore_id)]
+    if lines and isinstance(error, ClusterError | OSError):
+        raise ClusterError("\n".join((str(error), *lines))) from None

@@ -991,6 +991,7 @@ def test_the_files_return_if_a_node_has_opened_one_just_before_it_left(images, m
     subject.unlock()
     _, further = subject.listing().snapshots
     assert f"on node 2 has {images.path()}/a.raw open; end it first\nthe snapshot {further.name}" in str(refusal.value)
+    assert f"small has its former content again, and the snapshot {further.name} has" in str(refusal.value)
     assert (images.bytes(), listed_state(images), content_of(subject, further)) == ({"2"}, "undone", {b"3"}), "SNAP-9"
 
 

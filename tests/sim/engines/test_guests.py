@@ -130,7 +130,7 @@ def test_a_schedule_neither_counts_nor_deletes_the_snapshots_of_a_timer():
 
 @caught_by("GUEST-10", lambda: snapshots.tell(snapshots.refused_commands_change_nothing, 1))
 def test_plant_a_refused_restore_keeps_its_intent(patch):
-    rewrite(patch, GuestRestores, "restore", "except Exception:", "except OSError:")
+    rewrite(patch, GuestRestores, "restore", "except Exception as", "except OSError as")
 
 
 def test_a_refused_restore_takes_no_lock():

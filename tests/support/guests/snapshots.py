@@ -660,6 +660,8 @@ async def refused_commands_change_nothing(world):
     await refused("no such snapshot", "rollback", order=placing.new_order("typo"))
     with mock.patch.object(GuestFiles, "require_unlocked", side_effect=ClusterError("a program uses its image")):
         await refused("a program uses", "rollback", order=placing.new_order("s"))
+        with mock.patch.object(restoring, "about_safety", return_value=["the snapshot of a newcomer is made"]):
+            await refused("its image\nthe snapshot of a newcomer", "rollback", order=placing.new_order("s"))
     running = asyncio.create_task(restore(world, world.hosts[2], "g"))
     await asyncio.sleep(1)
     await refused("being restored", "take")

@@ -182,11 +182,12 @@ class GuestRestores:
                     prepared.manifest, prepared.plan, order.id, restoring.safety_name(order.id), was_mixed=was_mixed,
                     definition=prepared.definition,
                 )  # fmt: skip
-            except Exception:
+            except Exception as error:
                 is_done = False
                 with suppress(restore_notes.Unfinishable):
                     is_done = await self._settle(work, guest.uuid, displaces=True)
                 if not is_done:  # It goes on after a failure if the former files cannot return.
+                    await work.in_thread(restoring.raise_with_safety)(work.subject, order.id, error)
                     raise
             else:
                 if not await self._settle(work, guest.uuid, displaces=True):
