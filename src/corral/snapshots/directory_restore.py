@@ -85,10 +85,21 @@ class _Directory(Procedure):
 
     def settle(self, only: Collection[str] = (), *, displaces: bool) -> bool:
         """Completes or undoes a restore, and returns whether it has completed it."""
-        is_done = _run(self.end(displaces=displaces)).phase is Phase.REPLACED
+        phase, note = _run(self.end(displaces=displaces))
+        is_done = phase is Phase.REPLACED
+        if note and not is_done:
+            _remove_moved_clones(self.subject.original(), note.id)
         restore_notes.conclude(self.subject, is_done=is_done, only=only)
         restoring.forget(self.subject)
         return is_done
+
+
+def _remove_moved_clones(top: Path, restore_id: str) -> None:
+    """A program may have renamed a directory with a hidden clone, which would then enter all later snapshots."""
+    with suppress(FileNotFoundError):
+        for _, _, names, directory in os.fwalk(top):
+            for name in (each for each in names if each.startswith(f"{restore_notes.HIDDEN}{restore_id}-")):
+                os.unlink(name, dir_fd=directory)
 
 
 def _files_in(top: Path) -> Iterator[str]:

@@ -114,8 +114,14 @@ def commit(subject: Subject, inodes: tuple[int, ...], vacant: Collection[str] = 
         empty = {*note.paths} - aside.staying(subject, note.former, note.paths)
     else:
         empty = {*vacant, *(each for each in note.paths if not lexists(subject.original(each)))}
-    for path in filter(lexists, map(subject.original, sorted(vacant))):
-        raise ClusterError(f"another program has made {path} meanwhile, and it is not replaced; try again")
+    for file in filter(lexists, map(subject.original, sorted(vacant))):
+        raise ClusterError(f"another program has made {file} meanwhile, and it is not replaced; try again")
+    for index, (path, inode) in enumerate(zip(note.paths, inodes, strict=True)):
+        with suppress(FileNotFoundError), subject.pinned(path) as place:
+            if os.lstat(place.beside(note.hidden(index))).st_ino == inode:
+                continue
+        hidden = subject.original(path).with_name(note.hidden(index))
+        raise ClusterError(f"another program has moved or removed the clone {hidden} meanwhile; try again")
     write_durably(notes(subject)[0], encode(replace(note, inodes=inodes, vacant=tuple(sorted(empty)))))
 
 

@@ -973,6 +973,22 @@ def test_a_file_that_appears_before_its_clone_is_not_replaced(images, cramped, m
     assert not [*images.path().rglob(".*")]
 
 
+def test_a_restore_refuses_if_the_directory_of_a_clone_has_moved(images, lost_host, monkeypatch):
+    def make_clones(*arguments, make_clones=restoring.make_clones, **named):
+        inodes = make_clones(*arguments, **named)
+        (images.path(2) / "below").rename(images.path(2) / "old")
+        return inodes
+
+    directories.create(subject := images.subject(), "first", None, "", "")
+    images.fill(b"2")
+    monkeypatch.setattr(restoring, "make_clones", make_clones)
+    with pytest.raises(corral.ClusterError, match=r"moved or removed .*/below/"):
+        directory_restore.restore(subject, "first", lambda _: None)
+    subject.unlock()
+    (images.path() / "old").rename(images.path() / "below")
+    assert (images.bytes(), listed_state(images), [*images.path().rglob(".*")]) == ({"2"}, "undone", []), "SNAP-2"
+
+
 def test_the_files_return_if_a_node_has_opened_one_just_before_it_left(images, monkeypatch):
     def leave(*arguments, leave=restoring.leave):
         with (images.path(2) / "a.raw").open("r+b"):
