@@ -44,7 +44,7 @@ from corral.snapshots.replicas.receiver import COPIES
 from corral.snapshots.replicas.sender import Sender
 from corral.snapshots.subject import Subject
 from tests.integration.commands import command
-from tests.integration.files.programs import Programs
+from tests.integration.files.programs import Programs, state_in
 from tests.support.forms import sized
 from tests.support.guests.files import is_killed_at
 from tests.support.guests.replicas import files_of, points_of
@@ -1094,36 +1094,54 @@ def test_no_synced_change_is_lost_during_snapshots_restores_and_kills(images, lo
             raise lacks_room.pop()
         return make_clones(*arguments, **named)
 
+    def prepare(*arguments, prepare=Draft.prepare):
+        prepare(*arguments)
+        programs.perhaps_act(0.8, ["chmod"])
+
+    def finish_together(*arguments, finish=corral.Clone.finish_together):
+        programs.perhaps_act(0.2, ["chmod"])
+        times = finish(*arguments)
+        programs.perhaps_act(0.2, ["chmod", "append", "rename to another name"])
+        return times
+
     def lost():
         """Only the snapshots of restores count. Files that have left count until the restore has ended."""
         kept = [it for top in (images.path(2), *aside.directories_of(subject)) for it in top.rglob("*") if it.is_file()]
         for each in (it for it in subject.listing().snapshots if it.is_discarded):
             kept += (subject.path_of(each, item) for item in each.items)
-        return {*log.read_bytes().split()} - {line for each in kept for line in each.read_bytes().split()}
+        return {*log.read_bytes().split()} - removed - {line for each in kept for line in each.read_bytes().split()}
 
     monkeypatch.setattr(restoring, "make_clones", make_clones)
     (log := tmp_path / "synced").touch()
-    subject, restores = images.subject(2), 0
+    subject, restores, compared, removed = images.subject(2), 0, 0, set()
     for seed in range(sized(2, 60)):
         rng, lacks_room = Random(seed), []
         programs = Programs(rng, [images.path(1), images.path(2)], FILES, log)
-        for each in images.path().glob("?" * 12):
-            each.unlink()
         for name in FILES:
             (images.path() / name).write_bytes(b"1")
         log.write_bytes(b"")
         directories.create(subject, "first", None, "", "")
         subject.unlock()
-        for _ in range(8):
+        for verb in rng.sample(("restore", "resume", "create"), 8, counts=(5, 1, 2)):
             here, asked = images.subject(rng.choice((1, 2))), rng.choice(((), (), FILES[:1], FILES[1:]))
-            restore = partial(directory_restore.restore, here, "first", programs.require_unused, asked)
-            resume = partial(directory_restore.resume, here, programs.require_unused, print)
-            command = rng.choice(
-                (restore, restore, restore, resume, partial(directories.create, here, "", None, "", ""))
-            )
+            command = {
+                "restore": partial(directory_restore.restore, here, "first", programs.require_unused, asked),
+                "resume": partial(directory_restore.resume, here, programs.require_unused, print),
+                "create": partial(directories.create, here, "", None, "", ""),
+            }[verb]
             lacks_room[:] = [OSError(errno.ENOSPC, "No space left on device")] if rng.random() < 0.3 else []
-            restores += programs.during(command, rng.choice((0, rng.randint(1, 50)))) and command is restore
+            earlier, killed_at = subject.manifests(), rng.choice((0, rng.randint(1, 50)))
+            with monkeypatch.context() as patch:
+                patch.setattr(Draft, "prepare", prepare)
+                patch.setattr(corral.Clone, "finish_together", finish_together)
+                restores += programs.during(command, killed_at, logs_states=verb == "create") and verb == "restore"
+            for made in map(subject.find, subject.manifests().keys() - earlier if verb == "create" else ()):
+                assert state_in(subject, made) in programs.states(), f"GFS-205: seed {seed}"
+                compared += 1
             assert not lost(), f"SNAP-9: seed {seed}"
+            for each in images.path().glob("?" * 12):  # Each further file would slow down all later commands.
+                removed.update(each.read_bytes().split())
+                each.unlink()
         lacks_room.clear()
         directory_restore.restore(subject, "first", lambda _: None)
         assert (images.bytes(), aside.directories_of(subject), lost()) == ({"1"}, [], set()), f"SNAP-9: seed {seed}"
@@ -1131,7 +1149,7 @@ def test_no_synced_change_is_lost_during_snapshots_restores_and_kills(images, lo
             assert all(subject.path_of(each, it).stat().st_size == it.size for it in each.items), f"SNAP-1: seed {seed}"
         subject.delete(*subject.manifests())
         subject.unlock()
-    assert restores > seed
+    assert min(restores, compared) > seed
 
 
 @caught_by("SNAP-9", test_no_synced_change_is_lost_during_snapshots_restores_and_kills)
