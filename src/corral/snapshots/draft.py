@@ -184,6 +184,7 @@ class Draft:
         self._clones: Final[dict[Source, Clone]] = {}
         self._finished: Final[dict[Source, tuple[Owner, int]]] = {}  # The number is the time of the last change.
         self._directories = Directories({})
+        self._prepared: set[Source] = set()  # `prepare` has read the directories of these files.
         self._remarks: Final[list[str]] = []
         self.time = 0.0
 
@@ -215,12 +216,15 @@ class Draft:
         waiting, deadline = set(clones), time.monotonic() + seconds
         while waiting and time.monotonic() < deadline:
             waiting -= {each for each in clones if each.prepare()}  # The ready ones must keep up too.
+        if self._subject.key.startswith(GUEST):  # The pause follows at once, and this would lengthen it.
+            self._directories, self._prepared = directories_of(self._subject, sources), {*sources}
 
     def finish(self, sources: Sequence[Source]) -> None:
         """Completes the clones, which fixes their content and their owners. The caller keeps the guest from writing."""
         self.time = time.time()
         self._follow(sources)
-        self._directories = directories_of(self._subject, sources)
+        if {*sources} != self._prepared:
+            self._directories = directories_of(self._subject, sources)
         for source in sources:
             self._finish(source)
 
