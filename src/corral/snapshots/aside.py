@@ -36,6 +36,7 @@ from corral.snapshots.subject import IMMUTABLE, Pinned, Subject, flags_of, opene
 
 PREFIX: Final = "aside-"
 FURTHER_MAX: Final = 20  # One restore makes at most this number of snapshots of newcomers.
+NO_NEWCOMERS: Final = "files that no program has made during the restore"  # Such a snapshot omits these.
 
 
 @contextmanager
@@ -75,12 +76,12 @@ def describe(
 
     draft.require_possible(subject, sources)
     items, identity, now = tuple(it.item(Owner(0, 0, 0), 0, 0) for it in sources), draft.new_identity(), time.time()
+    directories = draft.directories_of(subject, sources)
     former = Manifest(
         *identity, name=name, subject=title, datastore=items[0].datastore, time=now, consistency=consistency,
-        is_automatic=False, items=items, directories=draft.owners_above(subject, items), definition=definition,
+        is_automatic=False, items=items, directories=directories.owners, definition=definition,
         order=next_order(subject.listing().snapshots, now), omitted=tuple(omitted),
-        generation="" if definition else subject.generation(),
-        above=() if definition else draft.owners_from_top(subject),
+        generation=directories.generation, above=directories.above,
     )  # fmt: skip
     draft.encoded(former := replace(former, items=tuple(map(present, items))))
     return former
@@ -201,7 +202,7 @@ def _further(former: Manifest) -> Iterator[Manifest]:
         yield replace(
             former, id=f"{former.id[:-8]}{int(former.id[-8:], 16) ^ number:08x}", name=f"{former.name}-{number + 1}",
             uuid=str(uuid.uuid5(uuid.UUID(former.uuid), str(number))), items=items, time=former.time + number / 1000,
-            order=former.order + number / 1000, omitted=("files that no program has made during the restore",),
+            order=former.order + number / 1000, omitted=(NO_NEWCOMERS,),
         )  # fmt: skip
 
 
@@ -257,8 +258,16 @@ def bring_back(
 
 def seal(subject: Subject, former: Manifest) -> None:
     """Leaves the files to their snapshots for good, and protects them like those of any other snapshot."""
-    _seal(subject, former)
-    _keep_newcomers(subject, former)
+    try:
+        _seal(subject, former)
+        _keep_newcomers(subject, former)
+    except OSError as error:
+        if not lacks_space(error):
+            raise
+        raise ClusterError(
+            f"there is no room to complete the snapshot {former.name}: {error.strerror}. Delete another snapshot or "
+            "free other space, and run `corral snapshot list`"
+        ) from None
 
 
 def _release(kept: Path, target: Path) -> None:

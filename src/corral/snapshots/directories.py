@@ -18,7 +18,7 @@ from corral.snapshots import restore_notes, restoring, retention
 from corral.snapshots.draft import DEPTH_MAX, FILES_MAX, Draft, Inventory, Source
 from corral.snapshots.manifest import Consistency, Manifest
 from corral.snapshots.paths import exists, is_dir
-from corral.snapshots.restore_notes import HIDDEN, Outcome
+from corral.snapshots.restore_notes import HIDDEN, Exchange, Outcome
 from corral.snapshots.restore_phases import NEXT, Next
 from corral.snapshots.subject import GUEST, MIXED, OF_CORRAL, Subject
 
@@ -169,8 +169,8 @@ def _repeated(subject: Subject, step: Callable[[Inventory], bool | None]) -> Inv
         if not is_dir(subject.original()):
             raise ClusterError("a program has just removed it")
     raise ClusterError(
-        f"programs have created, renamed or removed files in it during each attempt for {ATTEMPTS_S} s; pause them "
-        "with --before and --after"
+        f"programs have created, renamed or removed files in it, or changed their attributes, during each attempt for "
+        f"{ATTEMPTS_S} s; pause them with --before and --after"
     )
 
 
@@ -225,9 +225,14 @@ def is_being_restored(subject: Subject) -> bool:
 
 
 def lock(subject: Subject) -> bool:
-    """Locks a directory, and ends an interrupted restore that has replaced no file or all of them. That changes no file
-    which a guest may have used since. Returns whether the directory has one state."""
+    """Locks a directory, and calls `end_whole`."""
     subject.lock(subject.mounts)
+    return end_whole(subject)
+
+
+def end_whole(subject: Subject) -> bool:
+    """Ends an interrupted restore that has replaced no file or all of them. That changes no file which a guest may have
+    used since. Returns whether the directory has one state. The caller has the lock."""
     if (state := _state_of_files(subject)) in WHOLE:
         restore_notes.conclude(subject, is_done=state == "done")
         restoring.forget(subject)
@@ -242,10 +247,9 @@ def create(subject: Subject, name: str, rule: retention.Rule | None, before: str
     if not lock(subject):
         mixed = (place / MIXED for _, place in subject.places() if exists(place / MIXED))
         notes = " ".join(map(str, (*restore_notes.notes(subject), *mixed, *subject.restore_markers())))
-        raise ClusterError(
-            f"a restore of it was interrupted; repeat `corral snapshot restore`, or accept its files as they are by "
-            f"removing {notes}"
-        )
+        has_left = isinstance(restore_notes.progress(subject).note, Exchange)  # Only the note can fill those places.
+        other = "" if has_left else f", or accept its files as they are by removing {notes}"
+        raise ClusterError(f"a restore of it was interrupted; repeat `corral snapshot restore`{other}")
     earlier = of_earlier(subject, snapshots := subject.listing().snapshots)
     remark = (
         f"the other snapshots of this path belong to an earlier directory ({len(earlier)}); see `corral snapshot list`"

@@ -85,10 +85,21 @@ class _Directory(Procedure):
 
     def settle(self, only: Collection[str] = (), *, displaces: bool) -> bool:
         """Completes or undoes a restore, and returns whether it has completed it."""
-        is_done = _run(self.end(displaces=displaces)).phase is Phase.REPLACED
+        phase, note = _run(self.end(displaces=displaces))
+        is_done = phase is Phase.REPLACED
+        if note and not is_done:
+            _remove_moved_clones(self.subject.original(), note.id)
         restore_notes.conclude(self.subject, is_done=is_done, only=only)
         restoring.forget(self.subject)
         return is_done
+
+
+def _remove_moved_clones(top: Path, restore_id: str) -> None:
+    """A program may have renamed a directory with a hidden clone, which would then enter all later snapshots."""
+    with suppress(FileNotFoundError):
+        for _, _, names, directory in os.fwalk(top):
+            for name in (each for each in names if each.startswith(f"{restore_notes.HIDDEN}{restore_id}-")):
+                os.unlink(name, dir_fd=directory)
 
 
 def _files_in(top: Path) -> Iterator[str]:
@@ -160,10 +171,7 @@ def restore(
             _run(directory.stage(manifest, plan, restore_id, safety, was_mixed=was_mixed))
     except (ClusterError, OSError) as error:
         if not has_succeeded:  # It goes on after a failure if the former files cannot return.
-            with suppress(ClusterError, OSError):
-                lines += restoring.about_safety(subject, restore_id)
-            if lines:
-                raise ClusterError("\n".join((str(error), *lines))) from None
+            restoring.raise_with_safety(subject, restore_id, error, lines)
             raise
     lines += (*restoring.about_safety(subject, restore_id), f"the snapshot {manifest.name} is restored")
     return Result(plan, [*lines, UNENDED] if is_being_restored(subject) else lines)
@@ -196,11 +204,11 @@ def _is_of_other_directory(subject: Subject, note: Exchange) -> bool:
 
 
 def resume(subject: Subject, require_unused: Callable[[Sequence[Path]], None], tell: Callable[[str], object]) -> None:
-    """Completes or undoes a restore that has left the files in a mixed state, because its host was lost (SNAP-2). If
-    there is no such restore, this function does nothing, and takes no lock.
+    """Completes or undoes a restore that has begun to replace files, and whose host was lost or lacked space (SNAP-2).
+    If there is no such restore, this function does nothing, and takes no lock.
 
     A guest may have run since. So it raises ClusterError rather than replace a file that is open or has changed."""
-    if left_as(subject) != "mixed" or restore_notes.is_mixed(subject):
+    if left_as(subject) not in ("mixed", "done") or restore_notes.is_mixed(subject):
         return
     directory = _Directory(subject, require_unused)
     try:
@@ -221,21 +229,24 @@ def resume(subject: Subject, require_unused: Callable[[Sequence[Path]], None], t
 
 def _require_saved(subject: Subject, note: restore_notes.Restore, check: Callable[[Collection[str]], None]) -> None:
     """Raises ClusterError if completing the restore `note` would lose data. Each file that it has not replaced yet must
-    be unused, and equal to its clone in the snapshot that the restore has made first."""
+    be unused, and equal to its clone in the snapshot that the restore has made first. Where a file has left, nothing
+    is replaced, so a newcomer there must not keep the other places empty."""
+    clones = zip(note.paths, note.inodes or (), strict=True)
+    inodes = {path: inode for path, inode in clones if not (isinstance(note, Exchange) and path in note.vacant)}
 
     def versions() -> list[tuple[int, int]]:
-        files = (each.lstat() for each in map(subject.original, note.paths) if lexists(each))
+        files = (each.lstat() for each in map(subject.original, inodes) if lexists(each))
         return [(each.st_ino, each.st_ctime_ns) for each in files]
 
-    check(note.paths)
+    check(inodes)
     name, before = restoring.safety_name(note.id), versions()
     safeties = (each for each in subject.listing().snapshots if each.name.startswith(name))
     saved = {item.path: subject.path_of(each, item) for each in safeties for item in each.items}
-    for path, inode in zip(note.paths, note.inodes or (), strict=True):
+    for path, inode in inodes.items():
         with suppress(FileNotFoundError), subject.pinned(path) as place, opened(place) as file:
             if os.fstat(file).st_ino != inode and not _is_equal(file, place, saved.get(path)):
                 raise ClusterError(f"no snapshot has the present content of {place}")
-    check(note.paths)  # A guest may have started during the comparison.
+    check(inodes)  # A guest may have started during the comparison.
     if versions() != before:
         raise ClusterError("a program has just changed one of its files")
 

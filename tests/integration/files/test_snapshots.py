@@ -10,7 +10,7 @@ import subprocess
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager, nullcontext, suppress
+from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
 from functools import partial
 from itertools import count, product
 from pathlib import Path
@@ -44,7 +44,7 @@ from corral.snapshots.replicas.receiver import COPIES
 from corral.snapshots.replicas.sender import Sender
 from corral.snapshots.subject import Subject
 from tests.integration.commands import command
-from tests.integration.files.programs import Programs
+from tests.integration.files.programs import Programs, state_in
 from tests.support.forms import sized
 from tests.support.guests.files import is_killed_at
 from tests.support.guests.replicas import files_of, points_of
@@ -176,6 +176,43 @@ def test_the_commands_surround_the_last_step_and_a_failure_leaves_no_snapshot(im
     assert "--after has failed" in images.refused("create", "--after", "false")
     assert [*images.listed()] == ["good"]
     assert len(os.listdir(images.subject().place("home"))) == 4
+
+
+@pytest.mark.parametrize("when", ["--before", "just before", "just after"])
+def test_the_owners_are_those_of_the_moment(images, monkeypatch, when):
+    def finish_together(*arguments, finish=corral.Clone.finish_together):
+        holds.append(when)
+        if holds == ["just before"]:
+            subprocess.run(hide, shell=True, check=True)
+        times = finish(*arguments)
+        if holds == ["just after"]:
+            subprocess.run(hide, shell=True, check=True)
+        (images.path(2) / "a.raw").rename(images.path(2) / f"renamed{len(holds)}")  # This causes no repetition.
+        (images.path(2) / "a.raw").touch()
+        return times
+
+    holds, hide = [], f'cd "{images.path(2)}"; chmod 700 . below small; echo secret > small'
+    monkeypatch.setattr(corral.Clone, "finish_together", finish_together)
+    before, after = hide if when == "--before" else "", f'rm -r "{images.path()}"'
+    directories.create(subject := images.subject(), "first", None, before, after)
+    subject.unlock()
+    small = (made := subject.find("first")).items[-1]
+    modes = {small.owner.mode, made.directories["below"].mode, made.above[0].mode}
+    assert (subject.path_of(made, small).read_text(), modes, len(holds)) == ("secret\n", {0o700}, 1 if before else 2)
+
+
+def test_a_single_clone_has_the_owners_of_its_last_step(images):
+    (subject := images.subject()).lock(["home"])
+    with closing(Draft(subject, sources := directories.sources_of(subject), "first", None)) as made:
+        made.prepare(sources)
+        for name in ("below", "below/b.raw"):
+            (images.path(2) / name).chmod(0o700)
+        made.finish(sources)
+        shutil.rmtree(images.path() / "below")
+        made.commit(images.name, "each file")
+    subject.unlock()
+    first = subject.find("first")
+    assert (first.items[1].owner.mode, first.directories["below"].mode) == (0o700, 0o700)
 
 
 def test_retention_a_full_datastore_and_two_operators(images, monkeypatch):
@@ -553,6 +590,22 @@ def test_a_guest_that_starts_during_the_comparison_keeps_its_files(images, lost_
     assert disk.stat().st_ino == inode, "SNAP-2"
 
 
+def test_a_newcomer_keeps_no_other_file_from_its_place(images, lost_host, monkeypatch):
+    def check(paths):
+        assert small not in paths
+
+    subject = lose_the_host_after_a_rename(images, monkeypatch)
+    (small := images.path() / "small").write_text("3")
+    with pytest.raises(corral.ClusterError, match=r"another program has made .*/small"):
+        directory_restore.resume(subject, check, print)
+    assert images.bytes() == {"1", "3"}, "SNAP-2"
+    with pytest.raises(corral.ClusterError, match=r"repeat `corral snapshot restore`$"):
+        directories.create(subject, "second", None, "", "")
+    directory_restore.restore(subject, "first", lambda _: None)
+    subject.unlock()
+    assert (images.bytes(), content_of(subject, subject.listing().snapshots[2])) == ({"1"}, {b"3"}), "SNAP-9"
+
+
 def limit(images, size):
     command("gfs", "quota", "on", str(images.mounted.mount(1)))
     command("gfs", "quota", "set", str(images.path()), "--directory", f"--size={size}")
@@ -920,6 +973,22 @@ def test_a_file_that_appears_before_its_clone_is_not_replaced(images, cramped, m
     assert not [*images.path().rglob(".*")]
 
 
+def test_a_restore_refuses_if_the_directory_of_a_clone_has_moved(images, lost_host, monkeypatch):
+    def make_clones(*arguments, make_clones=restoring.make_clones, **named):
+        inodes = make_clones(*arguments, **named)
+        (images.path(2) / "below").rename(images.path(2) / "old")
+        return inodes
+
+    directories.create(subject := images.subject(), "first", None, "", "")
+    images.fill(b"2")
+    monkeypatch.setattr(restoring, "make_clones", make_clones)
+    with pytest.raises(corral.ClusterError, match=r"moved or removed .*/below/"):
+        directory_restore.restore(subject, "first", lambda _: None)
+    subject.unlock()
+    (images.path() / "old").rename(images.path() / "below")
+    assert (images.bytes(), listed_state(images), [*images.path().rglob(".*")]) == ({"2"}, "undone", []), "SNAP-2"
+
+
 def test_the_files_return_if_a_node_has_opened_one_just_before_it_left(images, monkeypatch):
     def leave(*arguments, leave=restoring.leave):
         with (images.path(2) / "a.raw").open("r+b"):
@@ -938,6 +1007,7 @@ def test_the_files_return_if_a_node_has_opened_one_just_before_it_left(images, m
     subject.unlock()
     _, further = subject.listing().snapshots
     assert f"on node 2 has {images.path()}/a.raw open; end it first\nthe snapshot {further.name}" in str(refusal.value)
+    assert f"small has its former content again, and the snapshot {further.name} has" in str(refusal.value)
     assert (images.bytes(), listed_state(images), content_of(subject, further)) == ({"2"}, "undone", {b"3"}), "SNAP-9"
 
 
@@ -998,42 +1068,80 @@ def test_a_late_write_through_another_name_is_kept(images, lost_host, monkeypatc
         assert content_of(subject, former) == {b"2"}, "SNAP-1"
 
 
+def test_a_snapshot_can_be_deleted_while_a_restore_lacks_the_space_to_end(images, lost_host, monkeypatch):
+    def commit(*arguments, commit=restoring.commit):
+        commit(*arguments)
+        log.write(b"3")  # The manifest must then get the new size.
+
+    subject = images.subject()
+    for name in ("old", "first"):
+        directories.create(subject, name, None, "", "")
+    with (images.path() / "small").open("ab", 0) as log, monkeypatch.context() as patch:
+        patch.setattr(restoring, "commit", commit)
+        patch.setattr(aside, "write_durably", Mock(side_effect=OSError(errno.ENOSPC, "No space left on device")))
+        with pytest.raises(corral.ClusterError, match=r"no room to complete the snapshot before-restore-"):
+            directory_restore.restore(subject, "first", lambda _: None)
+        operations.delete(subject, "old", lambda: None)
+    subject.unlock()
+    directory_restore.resume(subject, lambda _: None, print)
+    _, former = subject.listing().snapshots
+    assert (former.items[-1].size, restore_notes.notes(subject), listed_state(images)) == (11, [], "done")
+
+
 def test_no_synced_change_is_lost_during_snapshots_restores_and_kills(images, lost_host, monkeypatch, tmp_path):
     def make_clones(*arguments, make_clones=restoring.make_clones, **named):
         if lacks_room:
             raise lacks_room.pop()
         return make_clones(*arguments, **named)
 
+    def prepare(*arguments, prepare=Draft.prepare):
+        prepare(*arguments)
+        programs.perhaps_act(0.8, ["chmod"])
+
+    def finish_together(*arguments, finish=corral.Clone.finish_together):
+        programs.perhaps_act(0.2, ["chmod"])
+        times = finish(*arguments)
+        programs.perhaps_act(0.2, ["chmod", "append", "rename to another name"])
+        return times
+
     def lost():
         """Only the snapshots of restores count. Files that have left count until the restore has ended."""
         kept = [it for top in (images.path(2), *aside.directories_of(subject)) for it in top.rglob("*") if it.is_file()]
         for each in (it for it in subject.listing().snapshots if it.is_discarded):
             kept += (subject.path_of(each, item) for item in each.items)
-        return {*log.read_bytes().split()} - {line for each in kept for line in each.read_bytes().split()}
+        return {*log.read_bytes().split()} - removed - {line for each in kept for line in each.read_bytes().split()}
 
     monkeypatch.setattr(restoring, "make_clones", make_clones)
     (log := tmp_path / "synced").touch()
-    subject, restores = images.subject(2), 0
+    subject, restores, compared, removed = images.subject(2), 0, 0, set()
     for seed in range(sized(2, 60)):
         rng, lacks_room = Random(seed), []
         programs = Programs(rng, [images.path(1), images.path(2)], FILES, log)
-        for each in images.path().glob("?" * 12):
-            each.unlink()
         for name in FILES:
             (images.path() / name).write_bytes(b"1")
         log.write_bytes(b"")
         directories.create(subject, "first", None, "", "")
         subject.unlock()
-        for _ in range(8):
+        for verb in rng.sample(("restore", "resume", "create"), 8, counts=(5, 1, 2)):
             here, asked = images.subject(rng.choice((1, 2))), rng.choice(((), (), FILES[:1], FILES[1:]))
-            restore = partial(directory_restore.restore, here, "first", programs.require_unused, asked)
-            resume = partial(directory_restore.resume, here, programs.require_unused, print)
-            command = rng.choice(
-                (restore, restore, restore, resume, partial(directories.create, here, "", None, "", ""))
-            )
+            command = {
+                "restore": partial(directory_restore.restore, here, "first", programs.require_unused, asked),
+                "resume": partial(directory_restore.resume, here, programs.require_unused, print),
+                "create": partial(directories.create, here, "", None, "", ""),
+            }[verb]
             lacks_room[:] = [OSError(errno.ENOSPC, "No space left on device")] if rng.random() < 0.3 else []
-            restores += programs.during(command, rng.choice((0, rng.randint(1, 50)))) and command is restore
+            earlier, killed_at = subject.manifests(), rng.choice((0, rng.randint(1, 50)))
+            with monkeypatch.context() as patch:
+                patch.setattr(Draft, "prepare", prepare)
+                patch.setattr(corral.Clone, "finish_together", finish_together)
+                restores += programs.during(command, killed_at, logs_states=verb == "create") and verb == "restore"
+            for made in map(subject.find, subject.manifests().keys() - earlier if verb == "create" else ()):
+                assert state_in(subject, made) in programs.states(), f"GFS-205: seed {seed}"
+                compared += 1
             assert not lost(), f"SNAP-9: seed {seed}"
+            for each in images.path().glob("?" * 12):  # Each further file would slow down all later commands.
+                removed.update(each.read_bytes().split())
+                each.unlink()
         lacks_room.clear()
         directory_restore.restore(subject, "first", lambda _: None)
         assert (images.bytes(), aside.directories_of(subject), lost()) == ({"1"}, [], set()), f"SNAP-9: seed {seed}"
@@ -1041,7 +1149,7 @@ def test_no_synced_change_is_lost_during_snapshots_restores_and_kills(images, lo
             assert all(subject.path_of(each, it).stat().st_size == it.size for it in each.items), f"SNAP-1: seed {seed}"
         subject.delete(*subject.manifests())
         subject.unlock()
-    assert restores > seed
+    assert min(restores, compared) > seed
 
 
 @caught_by("SNAP-9", test_no_synced_change_is_lost_during_snapshots_restores_and_kills)
