@@ -10,10 +10,13 @@ and does not write to a datastore itself. Otherwise a failure of the mount could
 parent of the hook, would then be barred from the mount.
 """
 
+import errno
 import os
 import re
+import select
 import socket
 import sys
+import time
 from html import unescape
 
 DIRECTORY = ".guests"
@@ -24,9 +27,10 @@ PROTECTED = "protected"  # This file in STATE lists the guests that had a record
 TEST_NAME = "corral-hook-test"  # The service starts a guest of this name to learn whether libvirt runs the hook.
 TEST_REFUSAL = "the hook of corral works"
 ANSWER_S = 60
-LOCAL_S = 6  # A guest that is not listed, and has no file on a datastore, waits only this long for the service.
+LOCAL_S = 6  # An unlisted guest without a file on a datastore waits this long for the service, and for the datastores.
 PREFIX = "corral: "
 ADMITTED = "admitted"
+ABSENT = (errno.ENOENT, errno.ENOTDIR, errno.EACCES, errno.EPERM)  # Only another user's mount refuses root.
 
 
 def mount_table() -> dict[str, tuple[str, str]]:
@@ -85,6 +89,30 @@ def _may_be_listed(uuid: str) -> bool:
         return False
 
 
+def _look_up(name: str, seconds: float) -> dict[str, int]:
+    """Looks for a name in the directory of the records on each datastore. Returns for each mount point 0 or an errno.
+    Each lookup has its own process, because no signal ends one on a mount that hangs."""
+    pipes, deadline = {}, time.monotonic() + seconds
+    for mount in corral_mounts():
+        pipes[mount], end = os.pipe()
+        if not os.fork():
+            try:
+                os.closerange(0, 3)  # Otherwise libvirt would wait for the end of this process.
+                os.lstat(f"{mount}/{DIRECTORY}/{name}")
+                os.write(end, b"0")
+            except OSError as error:
+                os.write(end, str(error.errno).encode())
+            finally:
+                os._exit(0)
+        os.close(end)
+
+    def result(pipe: int) -> int:
+        has_ended = select.select([pipe], [], [], max(0, deadline - time.monotonic()))[0]
+        return int(os.read(pipe, 8) or errno.EIO) if has_ended else errno.ETIMEDOUT
+
+    return {mount: result(pipe) for mount, pipe in pipes.items()}
+
+
 def refusal(address: str, operation: str, xml: str) -> str:
     """Returns the reason why libvirt must not start or receive the guest in `xml`, or ""."""
     if f"<name>{TEST_NAME}</name>" in xml:
@@ -94,7 +122,8 @@ def refusal(address: str, operation: str, xml: str) -> str:
     paths = (os.path.realpath(unescape(path)) for path in re.findall(r"""(?<=['>])/[^'<]*""", xml))
     # The list may lack a guest that was protected while the service was stopped, and its former disks may be local.
     is_local = not is_listed and not any(is_below(path, mount) for path in paths for mount in mounts)
-    if is_local and listed_guests(STATE) is None:  # A service that has never read the records would refuse any guest.
+    # A service that has never read the records would refuse any guest.
+    if is_local and listed_guests(STATE) is None and 0 not in _look_up(uuid, LOCAL_S).values():
         return ""
     try:
         with socket.socket(socket.AF_UNIX) as service:
@@ -106,22 +135,26 @@ def refusal(address: str, operation: str, xml: str) -> str:
                 return "" if answer == ADMITTED else answer
     except OSError:
         pass
-    return "" if is_local else _refusal_without_service(uuid, is_listed)
+    return _refusal_without_service(uuid, is_listed=is_listed, is_local=is_local)
 
 
-def _refusal_without_service(uuid: str, is_listed: bool) -> str:
+def _refusal_without_service(uuid: str, *, is_listed: bool, is_local: bool) -> str:
+    """Decides at each boot too, because libvirt's autostart comes after the mounts and before the service. A local
+    guest must start without the cluster, so only its record refuses it. Any other one needs the records (GUEST-1)."""
     cause = "the service corral-guests does not answer on this host; start that service"
     silent = f"the guest is protected, and {cause}"
     if is_listed:  # A datastore without its record proves nothing, because the records may have moved.
         return f"{silent}. If the guest is not protected any more, you may remove its UUID from {STATE}/{PROTECTED}"
-    for mount in corral_mounts():
-        try:
-            os.lstat(f"{mount}/{DIRECTORY}/{uuid}")
-        except (FileNotFoundError, NotADirectoryError, PermissionError):  # Only another user's mount refuses root.
-            continue
-        except OSError as error:
-            return f"the guest may be protected, because {mount} cannot be read ({error.strerror}), and {cause}"
+    errors = _look_up(uuid, LOCAL_S if is_local else ANSWER_S)
+    if 0 in errors.values():
         return silent
+    if is_local:
+        return ""
+    for mount, error in errors.items():
+        if error not in ABSENT:
+            return f"the guest may be protected, because {mount} cannot be read ({os.strerror(error)}), and {cause}"
+    if 0 not in _look_up("", ANSWER_S).values():
+        return f"the guest may be protected, because no mounted datastore has the records, and {cause}"
     return ""
 
 

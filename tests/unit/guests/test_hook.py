@@ -62,6 +62,9 @@ class Host:
     def list(self, *uuids):
         Ledger(self.state, self.state).set_protected(uuids)
 
+    def change(self, old, new):
+        self.program.write_text(self.program.read_text().replace(old, new))
+
     def record(self):
         (self.mount / hook.DIRECTORY / UUID).touch()
 
@@ -134,21 +137,51 @@ def test_without_its_service_the_hook_refuses_a_guest_with_a_record(host):
 
 def test_without_its_service_the_hook_takes_no_error_for_a_missing_record(host):
     (host.mount / hook.DIRECTORY).rmdir()
-    assert host.refusal(host.mount / "web") == ""
+    assert "no mounted datastore has the records" in host.refusal(host.mount / "web"), "GUEST-1"
+    assert host.refusal() == ""
     (host.mount / hook.DIRECTORY).symlink_to(hook.DIRECTORY)
-    assert "may be protected" in host.refusal(host.mount / "web"), "GUEST-1"
+    assert "cannot be read" in host.refusal(host.mount / "web"), "GUEST-1"
     assert host.refusal() == ""
 
 
-def test_the_service_can_refuse_a_local_guest_that_an_outdated_list_lacks(host, monkeypatch):
+@pytest.mark.parametrize("has_list", [True, False])
+def test_the_record_refuses_an_old_definition_with_local_disks(host, has_list):
+    """The host was off during the protection, and libvirt's autostart comes before the service."""
+    if has_list:
+        host.list(OTHER)
+    assert host.refusal() == ""
+    host.record()
+    assert "the guest is protected" in host.refusal(), "GUEST-1"
+    with service(hook.ADMITTED):
+        assert host.refusal() == ""
+
+
+def test_a_datastore_that_hangs_stops_no_local_guest_and_hides_no_record(host):
+    """A lookup on that mount opens a FIFO, and so lasts until the end of the test."""
+    os.mkfifo(pipe := host.state / "pipe")
+    hang = f"lstat = os.lstat; os.lstat = lambda it: open('{pipe}') if '/hung/.' in str(it) else lstat(it)"
+    host.change("PREFIX = ", f"LOCAL_S = ANSWER_S = 0.1; {hang}; PREFIX = ")
+    (table := Path(hook.MOUNT_TABLE)).write_text(f"3 1 0:51 / /hung rw - fuse.corral x rw\n{table.read_text()}")
+    host.list(OTHER)
+    try:
+        assert host.refusal() == ""
+        assert "/hung cannot be read" in host.refusal(host.mount / "web")
+        host.change("= 0.1;", "= 0.5;")
+        host.record()
+        assert "the guest is protected" in host.refusal(), "GUEST-1"
+    finally:
+        os.close(os.open(pipe, os.O_RDWR))
+
+
+def test_the_service_can_refuse_a_local_guest_that_an_outdated_list_lacks(host):
     host.list(OTHER)
     with service("it is protected"):
         assert "it is protected" in host.refusal(), "GUEST-1"
-    monkeypatch.setattr(hook, "LOCAL_S", 0.01)
+    host.change("PREFIX = ", "LOCAL_S = 0.01; PREFIX = ")
     with socket.socket(socket.AF_UNIX) as silent:
         silent.bind(str(hookfile.SOCKET))
         silent.listen()
-        assert hook.refusal(str(hookfile.SOCKET), "prepare", xml_with()) == ""
+        assert host.refusal() == ""
 
 
 @pytest.mark.parametrize("is_local", [True, False])
