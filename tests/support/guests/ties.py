@@ -86,6 +86,11 @@ async def a_guest_with_local_variables_restarts_only_on_its_host(world):
         await asyncio.sleep(120)
         assert "only its own host" in world.shown()["g"].why
     await runs_within(world, "g", 60)
+    await host.request("stop", "g", force=True)
+    await asyncio.sleep(10)
+    assert not world.executing("g")
+    await world.hosts[2].request("start", "g")
+    await runs_within(world, "g", 10)
     assert {node for *_, node in world.starts} == {1}, "GUEST-4"
 
 

@@ -239,8 +239,8 @@ class Guest(msgspec.Struct, frozen=True):
 
     @property
     def restarts_at_home(self) -> bool:
-        """Returns whether a guest with an obstacle has failed, and may start again where it has its local file."""
-        return bool(self.end and self.home) and self.definition.obstacle_kind is Obstacle.LOCAL_FILE
+        """Returns whether a guest with an obstacle may still start where it has its local file."""
+        return bool(self.home) and self.definition.obstacle_kind is Obstacle.LOCAL_FILE
 
     def may_use(self, node: int) -> bool:
         return node in self.hosts or not self.hosts
@@ -270,7 +270,7 @@ class ImageList(msgspec.Struct, frozen=True):
     """The images that the running guests of a host were seen to use as their disks, no earlier than the time of day
     `at`. If an overlay or a copy of such an image has not changed since then, the guest has not switched to that file.
 
-    `unprotected` has the images of the host's guests without a record, whether they run or not. It is None if the host
+    `unprotected` has all files of the host's guests without a record, whether they run or not. It is None if the host
     does not list them, as in version 0.5.0."""
 
     at: float = 0
