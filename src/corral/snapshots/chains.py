@@ -7,14 +7,16 @@ is found in a directory, or in a backing file without a format, only causes a wa
 """
 
 import os
+import re
 import subprocess
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from corral import ClusterError
 from corral.snapshots import qcow2
+from corral.snapshots.inventory import Storage, stated_chains
 from corral.snapshots.manifest import Item, Manifest
 from corral.snapshots.paths import is_symlink
 from corral.snapshots.subject import Subject, sync
@@ -22,58 +24,99 @@ from corral.snapshots.subject import Subject, sync
 CHAIN_MAX: Final = 201  # libvirt accepts 200 backing files.
 INFO_S: Final = 10
 PLAIN: Final = ("raw", "iso", "file", "host_device")  # An image of these formats has no header.
+PROTOCOL: Final = re.compile(r"[^/:]*:")  # QEMU and libvirt take no name with such a beginning for a path.
 
 
 class Layer(NamedTuple):
     """One image of a backing chain. Its `format` is "" if nothing declares that. `parts` has the other files with data
-    of this image: a data file, or the extents of a vmdk. A data file whose name only the definition has is ""."""
+    of this image: a data file, or the extents of a vmdk. `overrides` has those of its files that the definition names
+    in place of its header, and "" if the definition drops its backing file."""
 
     path: str
     format: str
     parts: tuple[str, ...] = ()
     backing: str = ""
+    overrides: tuple[str, ...] = ()
 
 
-def layers(path: str, kind: str, formats: Mapping[str, str]) -> Iterator[Layer]:
-    """Yields an image of the format `kind` and then each backing file, and so names all files behind that image.
-    `formats` has the formats that the definition declares for backing files. It opens a file only when the caller asks
-    for that layer. Raises ClusterError if it cannot tell which files an image needs."""
-    kind = kind or "raw"  # libvirt probes no disk.
+class _Header(NamedTuple):
+    """The names in the header of an image. A data file without a name is ""."""
+
+    parts: tuple[str, ...] = ()
+    backing: str = ""
+    backing_format: str = ""
+
+
+def layers(path: str, kind: str, xml: str) -> Iterator[Layer]:
+    """Yields an image of the format `kind` and then each backing file, and so names all files behind that image. As in
+    libvirt, a name or a format in the `xml` of its guest replaces that in a header. It opens a file only when the
+    caller asks for that layer. Raises ClusterError if it cannot tell which files an image needs."""
+    kind, stated = kind or "raw", iter(stated_chains(xml).get(path, ()))  # libvirt probes no disk.
+    own = next(stated, None)
     for _ in range(CHAIN_MAX):
-        layer, declared = _read_layer(path, kind)
+        header, below = _read_header(path, kind), next(stated, None)
+        layer = _resolved(path, kind, header, own and own.data, below)
         yield layer
-        if not (path := layer.backing):
+        if not layer.backing:
             return
-        kind = formats.get(path) or declared
+        path, kind, own = layer.backing, (below and below.format) or header.backing_format, below
     raise ClusterError(f"the chain of backing files of {path} has no end")
 
 
-def _read_layer(path: str, kind: str) -> tuple[Layer, str]:
-    """Returns a layer, and the format that its header declares for its backing file."""
+def _resolved(path: str, kind: str, header: _Header, data: Storage | None, below: Storage | None) -> Layer:
+    """Returns the layer of an image with this header, to which the definition may give a data file and a backing file.
+    If both name the same file, the result has the name from the header."""
+    overrides = []
 
-    def beside(name: str) -> str:
-        return name and os.path.join(os.path.dirname(path), name)
+    def is_same(first: str, second: str) -> bool:
+        return os.path.realpath(first) == os.path.realpath(second)
 
+    def chosen(name: str, stated: Storage | None) -> str:
+        protocol, in_header = PROTOCOL.match(name), name and os.path.join(os.path.dirname(path), name)
+        if stated is None:
+            if protocol:
+                raise ClusterError(f"a name in the header of {path} begins with `{protocol[0]}`, and is no path")
+            return in_header
+        if stated.type not in ("file", "block"):
+            raise ClusterError(f"{path} uses {stated.name}, which has the type {stated.type}")
+        if in_header == stated.name or (name and stated.name and is_same(in_header, stated.name)):
+            return in_header
+        overrides.append(stated.name)
+        return stated.name
+
+    parts = (chosen("".join(header.parts), data),) if data else tuple(chosen(each, None) for each in header.parts)
+    if "" in parts:
+        raise ClusterError(f"{path} has a data file, and neither its header nor the definition names that")
+    backing = chosen(header.backing, below)
+    return Layer(path, kind, parts, backing, tuple(overrides))
+
+
+def _read_header(path: str, kind: str) -> _Header:
     if kind in PLAIN:
-        return Layer(path, "raw"), ""
+        return _Header()
     if kind == "qcow2":
-        parts = (beside(qcow2.data_file_name(path)),) if qcow2.has_data_file(path) else ()
-        return Layer(path, kind, parts, qcow2.backing_file(path)), qcow2.declared_format(path)
+        parts = (qcow2.data_file_name(path),) if qcow2.has_data_file(path) else ()
+        return _Header(parts, qcow2.backing_name(path), qcow2.declared_format(path))
     if not kind:
-        if qcow2.probed_format(path) not in ("raw", "qcow2") or any(qcow2.named_files(path)):
+        if qcow2.shows_other_files(path):
             raise ClusterError(
                 f"{path} may need further files, and its overlay does not declare its format; add that format with "
                 "`qemu-img rebase -u -F`"
             )
-        return Layer(path, kind), ""
+        return _Header()
+    facts = facts_of(path, kind)
+    extents = (each["filename"] for each in facts.get("format-specific", {}).get("data", {}).get("extents", ()))
+    parts = tuple(each for each in extents if each != path)
+    return _Header(parts, facts.get("backing-filename", ""), facts.get("backing-filename-format", ""))
+
+
+def facts_of(path: str, kind: str) -> dict[str, Any]:
+    """Returns the output of `qemu-img info` for an image of a declared format. Raises ClusterError without that."""
     os.stat(path)  # A missing file raises the same error in each format.
     try:
-        facts = qcow2.facts(path, kind, INFO_S)
+        return qcow2.facts(path, kind, INFO_S)
     except (ClusterError, OSError, subprocess.TimeoutExpired) as error:
         raise ClusterError(f"qemu-img cannot read the {kind} image {path}: {error}") from None
-    extents = (each["filename"] for each in facts.get("format-specific", {}).get("data", {}).get("extents", ()))
-    layer = Layer(path, kind, tuple(it for it in extents if it != path), beside(facts.get("backing-filename", "")))
-    return layer, facts.get("backing-filename-format", "")
 
 
 def relative_name(path: str, backing: str) -> str:

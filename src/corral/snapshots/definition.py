@@ -64,8 +64,8 @@ def gravest(obstacles: Iterable[str]) -> str:
 class Definition(msgspec.Struct, frozen=True):
     """The XML of a guest, and the files that it uses. `disks` maps each target, such as vda, to its writable image.
     `backing` maps each backing file to its modification time. `obstacle` is the reason why the guest must not be
-    restarted, if there is one. `on_datastores` has the files that were found on datastores, apart from media. It is
-    empty if that is not known, as in a record or a snapshot of version 0.4.0.
+    restarted, if there is one. `on_datastores` has the files that were found on datastores, apart from read-only
+    media. It is empty if that is not known, as in a record or a snapshot of version 0.4.0.
 
     `snapshots` has libvirt's snapshots and checkpoints of the guest, as `pack` returns them. While
     `lacks_snapshots` is set, the libvirt of the guest's host may not have them all. `backups` has the overlays that are

@@ -65,10 +65,11 @@ class Role(Enum):
 class Kind(Enum):
     """The thing that the value of a reference names."""
 
-    DISK = auto()  # These five are the files of a guest.
+    DISK = auto()  # These six are the files of a guest.
     BOOT = auto()  # This is a kernel, an initrd, or a firmware that the guest can write.
     NVRAM = auto()  # This has the UEFI variables, also as a <varstore>.
     TPM = auto()
+    PSTORE = auto()  # The kernel of the guest keeps its last messages here.
     DIRECTORY = auto()
     STORAGE = auto()  # This is a disk or an NVRAM that is no file. Its `format` has its type, such as block.
     DEVICE = auto()
@@ -85,7 +86,7 @@ class Kind(Enum):
     CPUS = auto()  # This is a cpuset, such as 0-3,^2.
 
 
-FILES: Final = (Kind.DISK, Kind.BOOT, Kind.NVRAM, Kind.TPM, Kind.DIRECTORY)
+FILES: Final = (Kind.DISK, Kind.BOOT, Kind.NVRAM, Kind.TPM, Kind.PSTORE, Kind.DIRECTORY)
 
 
 class Reference(NamedTuple):
@@ -105,8 +106,18 @@ class Reference(NamedTuple):
 
     @property
     def must_exist(self) -> bool:
-        """Returns whether a start fails without this file. libvirt creates an NVRAM and the state of a TPM."""
-        return self.role is not Role.MEDIUM and self.kind not in (Kind.NVRAM, Kind.TPM)
+        """Returns whether a start fails without this file. A start creates an NVRAM, a pstore and a TPM's state."""
+        return self.role is not Role.MEDIUM and self.kind not in (Kind.NVRAM, Kind.TPM, Kind.PSTORE)
+
+
+class Storage(NamedTuple):
+    """The source of a <disk>, a <backingStore> or a <dataStore>, with the `type` of that element. A <backingStore/>
+    ends a chain, and has no `name`. `data` is the <dataStore> of this source."""
+
+    name: str
+    type: str
+    format: str
+    data: Storage | None
 
 
 class Node(NamedTuple):
@@ -206,7 +217,7 @@ def references_in(root: Element) -> tuple[Reference, ...]:
 
 @lru_cache(REMEMBERED)
 def files(xml: str) -> tuple[Reference, ...]:
-    """Returns the disks, the media, the boot files, the NVRAM, the state of the TPM and the shared directories."""
+    """Returns the disks, the media, the boot files, the NVRAM, the TPM's state, the pstore and shared directories."""
     return tuple(each for each in references(xml) if each.kind in FILES)
 
 
@@ -215,16 +226,21 @@ def values_of(xml: str, kind: Kind) -> set[str]:
 
 
 @lru_cache(REMEMBERED)
-def backing_stores(xml: str) -> dict[str, dict[str, str]]:
-    """Maps each image to the backing files that its <backingStore> elements name, and each of those to its format."""
-    return {
-        attribute(disk, "source", "file"): {
-            attribute(each, "source", "file"): attribute(each, "format", "type")
-            for each in disk.iterfind(".//backingStore/source[@file]/..")
-            if each not in disk.iterfind("mirror//backingStore")
-        }
-        for disk in (root_of(xml).iterfind("devices/disk[backingStore]") if "<backingStore" in xml else ())
-    }
+def stated_chains(xml: str) -> dict[str, tuple[Storage, ...]]:
+    """Maps each image to the layers of its chain that the XML names, beginning with that image."""
+
+    def storage(element: Element) -> Storage:
+        name = "".join(each.get("file") or _storage_name(each) for each in element.iterfind("source"))
+        data = next(map(storage, element.iterfind("source/dataStore")), None)
+        return Storage(name, element.get("type", "file"), attribute(element, "format", "type"), data)
+
+    def chain(layer: Element | None) -> Iterator[Storage]:
+        while layer is not None:
+            yield storage(layer)
+            layer = layer.find("backingStore")
+
+    disks = root_of(xml).iterfind("devices/disk") if "<backingStore" in xml or "<dataStore" in xml else ()
+    return {attribute(disk, "source", "file"): tuple(chain(disk)) for disk in disks}
 
 
 def variable_stores(root: Element) -> list[Element]:
@@ -404,6 +420,7 @@ RULES: Final[dict[str, Callable[[Element], Iterator[Reference] | list[Reference]
     "devices/filesystem": _directory,
     "devices/graphics": _graphics,
     "devices/interface": _interface,
+    "devices/pstore/path": lambda path: [Reference(Role.OWN, Kind.PSTORE, "pstore", _text_or_source(path))],
     "devices/tpm/backend": _tpm,
     "*/secret": lambda secret: [_need(Kind.SECRET, secret.get("uuid") or secret.get("usage", ""))],
     "*/source": _source,

@@ -41,6 +41,11 @@ SIGNATURES: Final = {
     "qed": re.compile(rb"QED\0"),
     "vmdk": re.compile(rb"KDMV|COWD|# Disk DescriptorFile|(#.*\n| *\r?\n)*version=[123]\r?\n"),
 }
+# These match a qed image with a backing file, and a vmdk that has a parent or is only the descriptor of its extents.
+INCOMPLETE: Final = {
+    "qed": re.compile(rb"QED\0.{12}[\x01\x03\x05\x07]", re.DOTALL),
+    "vmdk": re.compile(rb"(?!KDMV|COWD)|KDMV.{8}\0{8}|.*parentFileNameHint", re.DOTALL),
+}
 EXTENT: Final = re.compile(rb"\{.*?\}")
 KEPT: Final = ("compat", "refcount-bits", "lazy-refcounts", "extended-l2", "compression-type")
 
@@ -60,6 +65,14 @@ def probed_format(path: str) -> str:
     any header into its raw disk, so the result may only cause a warning or a refusal."""
     start = _start_of(path)
     return next((name for name, signature in SIGNATURES.items() if signature.match(start)), "raw")
+
+
+def shows_other_files(path: str) -> bool:
+    """Returns whether a file would need further files in its probed format. It does not ask qemu-img, which would open
+    the files that a guest has named in its raw disk."""
+    if pattern := INCOMPLETE.get(probed_format(path)):
+        return bool(pattern.match(_start_of(path, START)))
+    return any(named_files(path))
 
 
 def backing_name(path: str) -> str:

@@ -116,7 +116,7 @@ def test_nothing_is_written_below_a_missing_mount(tmp_path):
     [
         ("<disk type='file'><source file='/local/a'/><target dev='sda'/></disk>", "", "disk sda is not on"),
         ("<disk type='file'><source file='/local/a'/><target dev='sda'/><readonly/></disk>", "", ""),
-        ("<disk type='file' device='cdrom'><source file='/dev/null'/><target dev='sda'/></disk>", "", ""),
+        ("<disk type='file' device='cdrom'><source file='/dev/null'/><target dev='sda'/><readonly/></disk>", "", ""),
         ("<disk type='block' device='cdrom'><source dev='/dev/sr0'/><target dev='sda'/></disk>", "", ""),
         ("<disk type='block'><source dev='/dev/sdb'/><target dev='vdb'/></disk>", "", "has the type block"),
         ("<hostdev type='pci'/>", "", "passed-through device"),

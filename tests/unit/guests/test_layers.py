@@ -55,10 +55,16 @@ def places(tmp_path, monkeypatch):
     return {f"{tmp_path}/data": "data"}
 
 
-def guest(image, kind="qcow2", os_part="", more=""):
-    disk = f"<disk type='file'><driver type='{kind}'/><source file='{image}'/>{more}<target dev='vda'/></disk>"
-    xml = xml_with(disk, os_part).replace("<domain>", "<domain type='kvm'>")
+def guest(image, kind="qcow2", os_part="", more="", data="", devices=""):
+    source = f"<source file='{image}'>{data}</source>"
+    disk = f"<disk type='file'><driver type='{kind}'/>{source}{more}<target dev='vda'/></disk>"
+    xml = xml_with(disk + devices, os_part).replace("<domain>", "<domain type='kvm'>")
     return parse(xml.replace("<os>", "<os firmware='efi'>") if os_part else xml)
+
+
+def store(tag, name, kind="file", form="raw", data=""):
+    key = {"file": "file", "block": "dev", "network": "protocol='nbd' name"}[kind]
+    return f"<{tag}Store type='{kind}'><format type='{form}'/><source {key}='{name}'>{data}</source></{tag}Store>"
 
 
 def create(top, words):
@@ -121,6 +127,83 @@ def test_a_header_that_was_only_probed_adds_no_file(tmp_path, places):
 def test_a_backing_file_that_only_the_definition_names_is_a_tie(tmp_path, places):
     declared = "<backingStore type='file'><format type='raw'/><source file='/local/base'/></backingStore>"
     assert "/local/base" in images.examine(guest(qcow2(tmp_path / "data/top"), more=declared), places, ()).obstacle
+
+
+@pytest.mark.parametrize("kind", ["file", "block", "network"])
+def test_storage_that_the_definition_names_in_any_layer_is_a_tie(tmp_path, places, kind):
+    """The headers name only files on the datastore (GUEST-4)."""
+    create(tmp_path, f"-fqcow2 -odata_file={tmp_path}/data/x data/base 1M")
+    base, data = tmp_path / "data/base", store("data", "/local/x", kind)
+    top, plain = qcow2(tmp_path / "data/top", base), qcow2(tmp_path / "data/plain")
+    below = store("backing", base, form="qcow2", data=data)
+    cases = [guest(image, more=more) for image in (top, plain) for more in (below, store("backing", "/local/x", kind))]
+    for each in cases if kind == "file" else (*cases, guest(base, data=data)):
+        known = images.examine(each, places, [str(top)])
+        assert (known.obstacle_kind, "/local/x" in known.obstacle) == (Obstacle.LOCAL_FILE, True)
+        with pytest.raises(ClusterError):
+            snapshot_of(known, places)
+
+
+def test_the_definition_replaces_each_name_in_a_header(tmp_path, places):
+    create(tmp_path, f"-fqcow2 -odata_file={tmp_path}/host/x data/base 1M")
+    moved, top = (tmp_path / "host/x").rename(tmp_path / "data/x"), qcow2(tmp_path / "data/top", "/former/base")
+    base, data = tmp_path / "data/base", store("data", moved)
+    for each, files in (
+        (guest(base, data=data), [base, moved]),
+        (guest(top, more=store("backing", base, form="qcow2", data=data)), [base, top, moved]),
+        (guest(top, more="<backingStore/>"), [top]),
+    ):
+        known = images.examine(each, places, ())
+        assert (known.obstacle, known.on_datastores) == ("", tuple(map(str, files)))
+        assert (str(base) in known.backing) == (len(files) == 3), "a commit into it must be noticed"
+    middle = store("backing", qcow2(tmp_path / "data/middle", local := qcow2(tmp_path / "host/base")), form="qcow2")
+    known = images.examine(guest(top, more=middle), places, ())
+    assert (known.obstacle_kind, str(local) in known.obstacle) == (Obstacle.LOCAL_FILE, True)
+
+
+def test_a_data_file_without_a_name_is_unknown(tmp_path, places):
+    create(tmp_path, "-fqcow2 -odata_file=data/x data/top 1M")
+    (top := tmp_path / "data/top").write_bytes(top.read_bytes().replace(b"DATA", b"NONE"))
+    assert "has a data file" in images.examine(guest(top), places, ()).obstacle
+    assert images.examine(guest(top, data=store("data", tmp_path / "data/x")), places, ()).obstacle == ""
+
+
+@pytest.mark.parametrize("name", ['json:{"file.filename":"/x"}', "file:/x"])
+def test_a_backing_name_with_a_protocol_is_the_cause(tmp_path, places, name):
+    known = images.examine(guest(qcow2(tmp_path / "data/top", name)), places, ())
+    assert f"begins with `{name[:5]}`" in known.obstacle
+
+
+@pytest.mark.parametrize(
+    ("options", "is_whole"),
+    [
+        ("-fqed", True), ("-fvmdk", True), ("-fqcow", True), ("-fqed -bx -Fvmdk", False), ("-fvmdk -bx -Fvmdk", False),
+        ("-fqcow -bx -Fvmdk", False), ("-fvmdk -osubformat=twoGbMaxExtentSparse", False),
+    ],
+)  # fmt: skip
+def test_a_probed_header_refuses_only_if_it_shows_further_files(tmp_path, places, options, is_whole):
+    for words in ("-fvmdk data/x 1M", f"{options} data/base 1M"):
+        create(tmp_path, words)
+    known = images.examine(guest(top := with_header(tmp_path / "data/top", b"", b"base")), places, ())
+    assert (not known.obstacle, known.on_datastores) == (is_whole, (f"{tmp_path}/data/base", str(top)))
+
+
+@pytest.mark.parametrize(
+    "device",
+    [
+        "<disk type='file' device='floppy'><source file='{}'/><target dev='fda'/></disk>",
+        "<pstore backend='acpi-erst'><path>{}</path></pstore>",
+    ],
+)
+def test_a_writable_floppy_and_a_pstore_are_ties_on_the_host(tmp_path, places, device):
+    top, local, shared = (qcow2(tmp_path / each) for each in ("data/top", "host/x", "data/x"))
+    released = replace(guest(top, devices=device.format(local)), datastores=("data",), on_datastores=(str(top),))
+    assert images.look_suspicious([released], (), {}) == {UUID}
+    assert images.examine(released, places, ()).obstacle_kind is Obstacle.LOCAL_FILE
+    for path in (shared, tmp_path / "data/missing"):
+        known = images.examine(guest(top, devices=device.format(path)), places, ())
+        assert (known.obstacle, images.look_suspicious([known], (), {})) == ("", set())
+        assert [each.path for each in snapshot_of(known, places).items] == ["data/top"]
 
 
 def test_a_host_with_a_local_data_file_in_place_of_a_link_is_noticed(tmp_path, places):

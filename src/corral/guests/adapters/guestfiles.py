@@ -95,8 +95,13 @@ def _next_backing(chain: Iterator[chains.Layer], *, skips_missing: bool) -> str:
             return layer.backing if layer.format == "qcow2" and is_file(layer.backing) else ""
         return ""
     layer = next(chain)
+    if layer.backing in layer.overrides:
+        raise ClusterError(
+            f"its definition and the header of {layer.path} name different backing files; stop it, and correct the "
+            "header with `qemu-img rebase -u`"
+        )
     if layer.parts or (layer.backing and layer.format != "qcow2"):
-        other = (*layer.parts, layer.backing)[0] or "a data file"
+        other = (*layer.parts, layer.backing)[0]
         raise ClusterError(
             f"{layer.path} keeps data in {other}, which a snapshot would lack; join them with `qemu-img convert`"
         )
@@ -131,8 +136,8 @@ class GuestFiles:
                 raise ClusterError(f"its disk {target} has the format {kind}; only raw and qcow2 can have snapshots")
         found: dict[str, Source] = {}
         for file in self._files(definition):
-            formats = inventory.backing_stores(definition.xml).get(file.value, {})
-            chain, path, is_written = chains.layers(file.value, file.format, formats), file.value, file.is_written
+            chain = chains.layers(file.value, file.format, definition.xml)
+            path, is_written = file.value, file.is_written
             while path and (not skips_missing or exists(path)):
                 if not (key := self.below_mount(_trusted_path(path))):
                     raise ClusterError(f"{path} is not on a datastore that is mounted here")
@@ -144,8 +149,6 @@ class GuestFiles:
                 backing = below and self.item_path(below)
                 found[key] = Source(key, key.partition("/")[0], is_written, backing, *_names_of(path))
                 path, is_written = below, False
-        if not skips_missing:
-            self._require_same_chains(definition, found)
         return list(found.values())
 
     def source_at(self, path: str) -> Source | None:
@@ -170,17 +173,6 @@ class GuestFiles:
                 yield from (file._replace(value=path) for path in _tpm_files(known))
             elif file.must_exist or is_file(file.value):
                 yield file
-
-    def _require_same_chains(self, known: Definition, sources: Mapping[str, Source]) -> None:
-        """Raises ClusterError if a <backingStore> overrides the header of an image, because corral follows headers."""
-        for layer in inventory.root_of(known.xml).iterfind("devices//source[@file]/..[backingStore]"):
-            found = (*layer.iterfind("source"), *layer.iterfind("backingStore/source[@file]"))
-            image, *below = (self.item_path(each.attrib["file"]) for each in found)
-            if image in sources and sources[image].backing != "".join(below):
-                raise ClusterError(
-                    f"its definition and the header of {sources[image].named} name different backing files; stop it, "
-                    "and correct the header with `qemu-img rebase -u`"
-                )
 
     def tpm_sources(self, definition: Definition) -> list[Source]:
         keys = {self.below_mount(_trusted_path(path)): path for path in _tpm_files(definition)}

@@ -10,7 +10,7 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import cache
-from itertools import islice
+from itertools import islice, takewhile
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -43,11 +43,12 @@ class Behind(NamedTuple):
     """The files behind an image. A guest has its data only with all of them.
 
     It does not write the files in `backing`, which are the backing files with their parts. `own` has the parts of the
-    image itself, and the backing files that only its definition names. `below_qcow2` has the backing files that qcow2
-    headers name. If there may be further files, `unknown` has the reason."""
+    image itself. `overrides` has the files that only its definition names, and `below_qcow2` the backing files that
+    qcow2 headers alone lead to. If there may be further files, `unknown` has the reason."""
 
     backing: tuple[str, ...] = ()
     own: tuple[str, ...] = ()
+    overrides: tuple[str, ...] = ()
     below_qcow2: tuple[str, ...] = ()
     unknown: str = ""
 
@@ -89,32 +90,53 @@ def likely_datastores(definition: Definition, places: Mapping[str, str]) -> froz
 
 def behind(file: Reference, xml: str) -> Behind:
     """Returns the files behind a file of the guest with this XML. Raises OSError."""
-    formats, found, unknown = inventory.backing_stores(xml).get(file.value, {}), list[chains.Layer](), ""
+    found, unknown = list[chains.Layer](), ""
     if file.kind is Kind.NVRAM and file.format and not _is_found(file.value):  # libvirt creates it at the first start.
         return Behind()
     try:
-        found.extend(chains.layers(file.value, file.format, formats))
+        found.extend(chains.layers(file.value, file.format, xml))
     except ClusterError as error:
         unknown = str(error)
-    backing = [each.backing for each in found] + [part for each in found[1:] for part in each.parts]
-    own = [*(found[0].parts if found else ()), *(each for each in formats if each not in backing)]
-    below_qcow2 = [each.backing for each in found if each.format == "qcow2"]
-    return Behind(tuple(filter(None, backing)), tuple(filter(None, own)), tuple(filter(None, below_qcow2)), unknown)
+    backing = [each.backing for each in found if each.backing] + [part for each in found[1:] for part in each.parts]
+    overrides = tuple(name for each in found for name in each.overrides)
+    plain = takewhile(lambda each: each.format == "qcow2" and each.backing not in overrides, found)
+    below_qcow2 = tuple(each.backing for each in plain)
+    return Behind(tuple(backing), found[0].parts if found else (), overrides, below_qcow2, unknown)
+
+
+def all_files(definition: Definition) -> frozenset[str]:
+    """Returns the files of a guest, with all files behind those that it writes. It leaves out the files behind an image
+    that is missing, or that root may not read. Raises OSError."""
+    found = {each.value for each in inventory.files(definition.xml)}
+    for file in _written(definition):
+        with suppress(FileNotFoundError, PermissionError):
+            files = behind(file, definition.xml)
+            found.update(files.backing, files.own)
+    return frozenset(found)
+
+
+def _written(definition: Definition) -> list[Reference]:
+    """Returns the files that a guest writes. A floppy counts while it exists, because the guest starts without it."""
+    disks = definition.disks.values()
+    return [
+        it for it in inventory.files(definition.xml) if it.is_written or (it.value in disks and _may_exist(it.value))
+    ]
 
 
 def _tie(file: Reference, files: Behind, path: str) -> str:
-    """Returns the obstacle for a file that is on no datastore, and that is `file` itself or lies behind it."""
+    """Returns the obstacle for a file that is on no datastore, and that is `file` itself or lies behind it. It is
+    LOCAL_FILE for each file that version 0.5.0 overlooks."""
     if path != file.value and path not in files.below_qcow2:
         return Obstacle.LOCAL_FILE.format(f"{file.label} needs a file that", path)
-    is_firmware = file.kind is Kind.BOOT or file.label == VARSTORE_LABEL
-    return (Obstacle.LOCAL_FILE if is_firmware else Obstacle.UNSHARED).format(file.label, path)
+    is_overlooked = file.kind in (Kind.BOOT, Kind.PSTORE) or file.label == VARSTORE_LABEL or file.role is Role.MEDIUM
+    return (Obstacle.LOCAL_FILE if is_overlooked else Obstacle.UNSHARED).format(file.label, path)
 
 
 def examine(definition: Definition, places: Mapping[str, str], in_use: Collection[str]) -> Definition:
     """Returns the definition with its datastores, its backing files, and the gravest obstacle to a restart. `places`
     maps each mount point to its datastore, and `in_use` has the disks of the other protected guests."""
     datastores, shared, obstacles = set(), set(), [definition.obstacle, first_tie(definition.xml)]
-    backing: dict[str, int] = {}
+    backing, written = dict[str, int](), _written(definition)
 
     def datastore_of(path: str) -> str:
         return _datastore_of(os.path.realpath(path), places)
@@ -126,23 +148,25 @@ def examine(definition: Definition, places: Mapping[str, str], in_use: Collectio
             if file.must_exist and datastore_of(file.value):
                 os.stat(file.value)
             below = (files := behind(file, definition.xml)).backing
-            watched = (each for each in below if file.is_written or each in definition.backing or datastore_of(each))
+            # A device that only the definition names gets a new time at each boot, which would pass for a commit.
+            expected = {*definition.backing, *(it for it in below if file.is_written and it not in files.overrides)}
+            watched = (each for each in below if each in expected or datastore_of(each))
             backing |= {each: _durable_time(each) for each in watched}
         except OSError as error:
             # Only one host may be able to read a file outside the datastores. Each start looks for the media again.
             if datastore_of(file.value) and file.role is not Role.MEDIUM:
                 obstacles.append(Obstacle.UNREADABLE.format(file.label, error.filename, error.strerror))
             files = Behind()
-        if files.unknown and file.is_written:
+        if files.unknown and file in written:
             obstacles.append(Obstacle.LOCAL_FILE.format(f"{file.label} may need a file that", files.unknown))
         for path in (file.value, *files.backing, *files.own):
             if datastore := datastore_of(path):
                 datastores |= {datastore, _datastore_of(path, places) or datastore}  # A link may lie on another one.
             elif path in definition.on_datastores:
                 obstacles.append(Obstacle.STRAYED.format(file.label, path))
-            elif file.is_written:
+            elif file in written:
                 obstacles.append(_tie(file, files, path))
-            if file.role is not Role.MEDIUM and (datastore or path in definition.on_datastores):
+            if (file.role is not Role.MEDIUM or file in written) and (datastore or path in definition.on_datastores):
                 shared.add(path)
     definition = replace(
         definition, datastores=tuple(sorted(datastores)), backing=backing, on_datastores=tuple(sorted(shared)),
@@ -224,7 +248,7 @@ def look_suspicious(recorded: Iterable[Definition], in_use: Collection[str], ear
         is_checked = definition.disks and earlier.keys() >= {*definition.disks.values()}
         if is_checked or definition.obstacle or not definition.datastores:
             return True
-        written = {it.value: behind(it, definition.xml) for it in inventory.files(definition.xml) if it.is_written}
+        written = {it.value: behind(it, definition.xml) for it in _written(definition)}
         listed = {*definition.on_datastores}
         return all(not it.unknown and listed >= {path, *it.backing, *it.own} for path, it in written.items())
 
