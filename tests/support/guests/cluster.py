@@ -225,6 +225,9 @@ class Store:
             obstacle=gravest((doubt, definition.obstacle, first_tie(definition.xml), *strayed, *local)),
         )  # fmt: skip
 
+    async def all_files(self, definition, places):
+        return frozenset(each.value for each in inventory.files(definition.xml))
+
     async def is_successor(self, new, guest, places):
         used, known = new.disks["vda"], guest.definition.disks["vda"]
         is_merged = known.endswith(".overlay") and not self._world.images[guest.uuid].startswith(known)

@@ -17,6 +17,7 @@ from corral.guests.adapters.qemu import FLOCK
 from corral.guests.adapters.store import Store
 from corral.guests.pure.records import End, Guest, ImageList, MovedFile, Moving, Stage
 from corral.snapshots.definition import Definition
+from corral.snapshots.qcow2 import facts
 from tests.unit.guests.domains import UUID, xml_with
 
 OTHER = UUID.replace("1", "2")
@@ -29,8 +30,8 @@ def image(path, kind="qcow2", size="64M", *options):
     return str(path)
 
 
-def record(uuid, disk, kind="qcow2"):
-    xml = xml_with(f"<disk type='file'><driver type='{kind}'/><source file='{disk}'/><target dev='vda'/></disk>")
+def record(uuid, disk, kind="qcow2", more=""):
+    xml = xml_with(f"<disk type='file'><driver type='{kind}'/><source file='{disk}'/>{more}<target dev='vda'/></disk>")
     known = Definition(uuid, uuid, xml, 0, {"vda": disk}, ("data",), was_running=True)
     return Guest(known, 1, end=End.LOST, recorded_at=time.time() - 100)
 
@@ -62,6 +63,42 @@ def test_a_recent_file_with_the_virtual_size_of_the_disk_is_doubted(kept, tmp_pa
     assert image(tmp_path / "other/copy", new) in search(kept, guest)
     stopped = replace(guest, definition=replace(guest.definition, was_running=False))
     assert search(kept, stopped) == search(kept, replace(guest, end=End.CRASHED)) == ""
+
+
+@needs_qemu
+@pytest.mark.parametrize("kind", ["vmdk", "vdi", "qed", "vpc", "qcow", "luks"])
+def test_a_copy_from_or_into_another_format_is_doubted(kept, tmp_path, kind):
+    if kind == "luks":  # qemu-img needs seconds to make a key.
+        (path := tmp_path / "other").write_bytes(b"LUKS\xba\xbe\0\1".ljust(104) + (4040).to_bytes(4))
+        os.truncate(other := str(path), 4040 * 512 + (size := 1 << 20))
+        guest = record(UUID, other, "raw", "<encryption format='luks'/>")
+    else:
+        size = facts(other := image(tmp_path / "other", kind), kind)["virtual-size"]
+        guest = record(UUID, other, kind)
+    image(tmp_path / "larger", "qcow2", str(size + 512))
+    assert search(kept, guest) == ""
+    assert (plain := image(tmp_path / "plain", "qcow2", str(size))) in search(kept, guest)
+    assert f"file {other} " in search(kept, record(UUID, plain))
+
+
+@needs_qemu
+def test_no_file_of_an_unprotected_guest_is_a_copy(kept, tmp_path):
+    guest = record(UUID, image(tmp_path / "web"))
+    image(tmp_path / "db", "qcow2", "64M", f"-odata_file={tmp_path}/db.raw")
+    other = record(OTHER, image(tmp_path / "db.snap", "qcow2", "64M", "-bdb", "-Fqcow2"))
+    listed = asyncio.run(kept.all_files(other.definition, {}))
+    asyncio.run(kept.write_image_list(1, ImageList(1, unprotected=listed)))
+    assert search(kept, guest) == ""
+
+
+@needs_qemu
+def test_a_shallow_copy_is_doubted_although_another_guest_has_the_same_template(kept, tmp_path):
+    template = image(tmp_path / "template")
+    disk, copy = (image(tmp_path / "web" / it, "qcow2", "64M", "-b../template", "-Fqcow2") for it in ("disk", "copy"))
+    guest = record(UUID, disk)
+    guest = replace(guest, definition=replace(guest.definition, backing={f"{tmp_path}/web/../template": 0}))
+    asyncio.run(kept.write_image_list(1, ImageList(1, unprotected=frozenset([template]))))
+    assert copy in search(kept, guest)
 
 
 @needs_qemu

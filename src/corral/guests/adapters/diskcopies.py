@@ -6,21 +6,33 @@ has recorded that, only the size and the time of the file point to the guest.
 
 import fcntl
 import os
+import re
 import struct
 from collections.abc import Collection
 from contextlib import suppress
+from functools import cache, partial
 from typing import Final
 
+from corral import ClusterError
 from corral.guests.adapters.images import late_files
 from corral.guests.adapters.movefiles import HIDDEN
 from corral.guests.adapters.qemu import FLOCK
 from corral.guests.pure.records import Guest, ImageList
-from corral.snapshots.definition import Definition, format_of
+from corral.snapshots import chains
+from corral.snapshots.definition import Definition, disk_has, format_of
 from corral.snapshots.paths import exists
-from corral.snapshots.qcow2 import MAGIC, backing_file
+from corral.snapshots.qcow2 import backing_file
 
-HEADER: Final = struct.Struct(">4s20xQ")  # A qcow2 image begins with its magic, and has its virtual size here.
 SECTOR: Final = 512  # QEMU rounds the size of a raw image up to this unit.
+# Each format has the beginning of its header, the place of its virtual size, and the bytes in a unit of that size.
+HEADERS: Final = {
+    "qcow2": (rb"QFI\xfb", ">24xQ", 1),  # This is true of qcow too.
+    "qed": (rb"QED\0", "<48xQ", 1),
+    "vdi": (rb".{64}\x7f\x10\xda\xbe", "<368xQ", 1),
+    "vmdk": (rb"KDMV", "<12xQ", SECTOR),
+    "vpc": (rb"conectix", ">48xQ", 1),
+    "luks": (rb"LUKS\xba\xbe\0\x01", ">104xI", SECTOR),  # This is the start of the data, which fills the rest.
+}
 POSSIBLE_COPY: Final = "the file {} may be a newer copy of its disk {}, as after `virsh blockcopy`"
 
 
@@ -28,27 +40,41 @@ def late_copy(guest: Guest, seen: ImageList, mountpoint: str, named: Collection[
     """Returns a sentence about a file that may have replaced a disk of the guest, or "". Such a file has the virtual
     size of that disk, and was written after the disk was last seen in use. It is not among the images `named` by
     records and image lists, and no QEMU has it open. Raises OSError if a file cannot be read."""
+    size_of = cache(partial(_virtual_size, known=guest.definition))
     for path, disks in late_files(guest, seen, mountpoint, named):
         with suppress(FileNotFoundError):
-            sizes = _sizes(path)  # The format of a copy is not known.
-            disk = next((each for each in disks if _virtual_size(each, guest.definition) in sizes), "")
+            sizes = _sizes(path).values()  # The format of a copy is not known.
+            disk = next((each for each in disks if size_of(each) in sizes), "")
             if disk and not _has_other_purpose(path, guest, named):
                 return POSSIBLE_COPY.format(path, disk)
     return ""
 
 
 def _virtual_size(disk: str, known: Definition) -> int | None:
-    """Takes the format from the definition, because a guest can write any header into a raw disk."""
-    raw, declared = _sizes(disk)
-    is_qcow2 = any(format_of(known.xml, target) == "qcow2" for target, path in known.disks.items() if path == disk)
-    return (declared if is_qcow2 else raw) or None
+    """Returns the sectors of a disk, or None without any. It takes the format from the definition, because a guest can
+    write any header into a raw disk."""
+    target = next(target for target, path in known.disks.items() if path == disk)
+    if (kind := format_of(known.xml, target)) == "qcow2":
+        return _sizes(disk).get(kind) or None
+    if kind in ("", *chains.PLAIN):
+        sizes = _sizes(disk)
+        return (disk_has(known.xml, target, "encryption") and sizes.get("luks")) or sizes["raw"] or None
+    try:
+        return chains.facts_of(disk, kind)["virtual-size"] // SECTOR or None
+    except ClusterError as error:
+        raise OSError(str(error)) from None
 
 
-def _sizes(path: str) -> tuple[int, int]:
-    """Returns the sectors of a file as a raw image, and as a qcow2 image. The latter is 0 without such a header."""
+def _sizes(path: str) -> dict[str, int]:
+    """Returns the sectors of a file as a raw image, and in the format of its header. It does not ask qemu-img, which
+    would open the files that an unknown header names."""
     with open(path, "rb", buffering=0) as image:
-        magic, declared = HEADER.unpack(image.read(HEADER.size).ljust(HEADER.size))
-        return -(-os.fstat(image.fileno()).st_size // SECTOR), declared // SECTOR if magic == MAGIC else 0
+        start, sizes = image.read(SECTOR).ljust(SECTOR), {"raw": -(-os.fstat(image.fileno()).st_size // SECTOR)}
+    for kind, (magic, place, unit) in HEADERS.items():
+        if re.match(magic, start, re.DOTALL):
+            sectors = struct.unpack_from(place, start)[0] * unit // SECTOR
+            sizes[kind] = sizes["raw"] - sectors if kind == "luks" else sectors
+    return sizes
 
 
 def _is_linked(path: str, images: Collection[str]) -> bool:
@@ -65,7 +91,8 @@ def _has_other_purpose(path: str, guest: Guest, named: Collection[str]) -> bool:
     """Returns whether a file belongs to a move, is an overlay of another guest's image, is a named image behind a link,
     or is locked on any host."""
     below = os.path.normpath(backing_file(path))
-    if os.path.basename(path).startswith(HIDDEN) or (below in named and below not in guest.images):
+    is_foreign = below in named and os.path.realpath(below) not in map(os.path.realpath, guest.images)
+    if os.path.basename(path).startswith(HIDDEN) or is_foreign:
         return True
     if _is_linked(path, guest.images) or _is_linked(path, named):  # The other directories may hang.
         return True

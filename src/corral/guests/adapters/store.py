@@ -295,6 +295,9 @@ class Store:
         in_thread = self._for_images[images.likely_datastores(definition, places)]
         return await in_thread(images.examine)(definition, places, in_use)
 
+    async def all_files(self, definition: Definition, places: Mapping[str, str]) -> frozenset[str]:
+        return await self._for_images[images.likely_datastores(definition, places)](images.all_files)(definition)
+
     async def is_successor(self, new: Definition, guest: Guest, places: Mapping[str, str]) -> bool:
         return await self._for_images[images.likely_datastores(new, places)](images.is_successor)(new, guest)
 

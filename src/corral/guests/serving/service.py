@@ -82,7 +82,7 @@ class Service:
         self.activities: Final = Activities()
         self.recorder: Final = Recorder(hypervisor, store, self.local, ledger, self.activities)
         self.checker: Final = Checker(hypervisor, store, self.local, self.recorder, machine.clock, self._cluster_state)
-        self._unprotected: Final = UnprotectedGuests(cluster, hypervisor, self.local)
+        self._unprotected: Final = UnprotectedGuests(cluster, hypervisor, store, self.local)
         self._due: Final = asyncio.Event()
         self.wake: Final = self._due.set
         self._summary: Final = SummaryWriter(cluster, self.local, machine.clock, self._cluster_state, self.wake)

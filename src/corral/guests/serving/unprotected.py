@@ -10,10 +10,12 @@ from typing import Final, final
 from corral import Cluster, ClusterError
 from corral.guests.adapters import pools
 from corral.guests.adapters.hypervisor import Hypervisor
+from corral.guests.adapters.store import Store
 from corral.guests.pure.records import Domain
 from corral.guests.pure.status import Unprotected, unprotected
 from corral.guests.pure.summary import UNPROTECTED, pack_unprotected
 from corral.guests.serving.local import LocalHost
+from corral.snapshots.definition import Definition
 
 LOOK_S: Final = 5
 SLOW_S: Final = 30
@@ -24,12 +26,14 @@ log = logging.getLogger("corral.guests")
 @final
 class UnprotectedGuests:
     """Follows the observations of `local`, and asks libvirt only about the guests without a record. `images` has
-    their disks as libvirt has last reported them, or None before that."""
+    all files of the definitions that libvirt has last reported for them, or None before that."""
 
-    def __init__(self, cluster: Cluster, hypervisor: Hypervisor, local: LocalHost) -> None:
+    def __init__(self, cluster: Cluster, hypervisor: Hypervisor, store: Store, local: LocalHost) -> None:
         self._cluster: Final = cluster
         self._hypervisor: Final = hypervisor
+        self._store: Final = store
         self._local: Final = local
+        self._files: dict[str, frozenset[str]] = {}  # This maps the XML of each guest to its files.
         self._datastores: dict[str, tuple[str, ...]] | None = None
         self.images: frozenset[str] | None = None
 
@@ -64,12 +68,21 @@ class UnprotectedGuests:
             await asyncio.sleep(LOOK_S)
 
     async def _images(self, names: Mapping[str, str]) -> frozenset[str]:
-        """Reads one guest at a time, because the restarts share this connection to libvirt."""
-        found = set[str]()
+        """Reads one guest at a time, because the restarts share this connection to libvirt. While the headers of a
+        guest cannot be read, the result has just its disks."""
+        found = dict[str, Definition]()
         for uuid, name in names.items():
             for live, stored, *_ in (await self._hypervisor.copies({uuid: name})).values():
-                found.update(path for each in (live, stored) if each for path in pools.resolved(each).disks.values())
-        return frozenset(found)
+                found |= {each.xml: each for each in map(pools.resolved, filter(None, (live, stored)))}
+        self._files = {xml: files for xml, files in self._files.items() if xml in found}
+        await asyncio.gather(*(self._read_files(each) for xml, each in found.items() if xml not in self._files))
+        return frozenset(path for xml, each in found.items() for path in self._files.get(xml, each.disks.values()))
+
+    async def _read_files(self, definition: Definition) -> None:
+        """Runs once for each XML, because it may take the lock of an image from another host."""
+        with suppress(OSError):
+            async with asyncio.timeout(LOOK_S):
+                self._files[definition.xml] = await self._store.all_files(definition, self._local.places())
 
     async def keep_status(self, node: int) -> None:
         """Keeps the names and the states in a permanent status, until it is cancelled."""
