@@ -1,24 +1,28 @@
-"""The operations whose costs are counted. Each row carries its operation out TIMES times."""
+"""The operations whose costs are counted. Each row carries its operation out TIMES times, except the recovery."""
 
+import asyncio
 import os
 from collections.abc import Awaitable, Callable
+from itertools import batched
 from typing import Any
 
 from corral.fuse import protocol as p
 from corral.gfs.disk.format import BLOCK
-from tests.costs.rig import Rig, Row, Work
+from tests.costs.rig import LARGE, SMALL, Datastore, Prepare, Rig, Row, Work
 from tests.simulator.openfiles import OpenFile
 from tests.support.engines.direct_pump import PASSED_ON, SimulatedPump
 from tests.support.mounts.files import F_UNLCK, F_WRLCK
 from tests.support.mounts.lasting import LIMITS, Calls
 
 TIMES = 100
+DEPTH = 32
+MIB = 1 << 20
 PAGE = b"x" * BLOCK
 ROWS: dict[str, Row] = {}
 
 
-def row(title: str) -> Callable[[Row], Row]:
-    return lambda function: ROWS.setdefault(title, function)
+def row(title: str, datastore: Datastore = SMALL, nodes: int = 2) -> Callable[[Prepare], Row]:
+    return lambda prepare: ROWS.setdefault(title, Row(prepare, datastore, nodes))
 
 
 def repeated(step: Callable[[int], Awaitable[Any]]) -> Work:
@@ -55,9 +59,9 @@ async def one_file(rig: Rig, blocks: int) -> OpenFile:
     return await rig.one.open("/file", os.O_RDWR)
 
 
-def scattered(number: int) -> int:
-    """Returns the offset of one of TIMES blocks. No block follows the one before it."""
-    return number * 37 % TIMES * BLOCK
+def scattered(number: int, unit: int = BLOCK) -> int:
+    """Returns the offset of one of TIMES units. No unit follows the one before it."""
+    return number * 37 % TIMES * unit
 
 
 # --- one client ------------------------------------------------------------------------------------------------------
@@ -229,11 +233,12 @@ async def watched_writer(rig: Rig) -> Work:
 
 
 class Guest:
-    """Sends requests for an image that node 1 has opened with O_DIRECT, through the direct loop of its mount."""
+    """Sends requests for an image that a node has opened with O_DIRECT, through the direct loop of its mount."""
 
-    def __init__(self, rig: Rig, image: OpenFile) -> None:
-        self._rig, self._image, self._process = rig, image, rig.server(1).process
-        self._pump = SimulatedPump(self._process.world, rig.server(1).native.filesystem)
+    def __init__(self, rig: Rig, image: OpenFile, node: int = 1) -> None:
+        self._rig, self._image, self._process = rig, image, rig.server(node).process
+        self._calls, self._kernel = (rig.one, rig.two)[node - 1], rig.points[node].kernel
+        self._pump = SimulatedPump(self._process.world, rig.server(node).native.filesystem)
 
     async def _directly(self, opcode: int, *request: Any) -> bool:
         is_answered = await self._process.call(self._pump.call(opcode, self._image.handle, *request)) is not PASSED_ON
@@ -242,21 +247,54 @@ class Guest:
 
     async def read(self, offset: int) -> None:
         if not await self._directly(p.READ, offset, BLOCK):
-            await self._rig.one.pread(self._image, BLOCK, offset)
+            await self._calls.pread(self._image, BLOCK, offset)
 
     async def write(self, offset: int) -> None:
+        """Linux sends asynchronous direct writes without waiting for each other, which the model's `pwrite` cannot."""
+
+        def request(fs: Any) -> Any:
+            ino, handle = self._image.inode.ino, self._image.handle
+            return fs.write(ino, handle, offset, PAGE, append=False, from_cache=False, kill_suidgid=False)
+
         if not await self._directly(p.WRITE, offset, BLOCK, PAGE):
-            await self._rig.one.pwrite(self._image, PAGE, offset)
+            assert await self._calls._call(self._kernel.request("write", request)) == BLOCK
 
-    async def write_and_flush(self, offset: int) -> None:
-        await self.write(offset)
+    async def write_and_flush(self, *offsets: int) -> None:
+        """Sends the writes at once, and a flush when all have ended."""
+        await asyncio.gather(*map(self.write, offsets))
         if not await self._directly(p.FSYNC):
-            await self._rig.one.fsync(self._image, data_only=True)
+            await self._calls.fsync(self._image, data_only=True)
 
 
-async def guest(rig: Rig, request: Callable[[Guest, int], Awaitable[None]]) -> Work:
+def in_flight(depth: int, step: Callable[[int], Awaitable[None]]) -> Work:
+    """Like `repeated`, but `depth` steps are under way, and the next one begins as soon as one has ended."""
+    numbers = iter(range(TIMES))
+
+    async def one_by_one() -> None:
+        for number in numbers:
+            await step(number)
+
+    async def work() -> None:
+        await asyncio.gather(*(one_by_one() for _ in range(depth)))
+
+    return work
+
+
+async def guest(rig: Rig, request: Callable[[Guest, int], Awaitable[None]], depth: int = 1) -> Work:
     running = Guest(rig, await rig.one.open("/image", os.O_RDWR | os.O_DIRECT))
-    return repeated(lambda number: request(running, scattered(number)))
+    if depth > 1:
+        await request(running, 0)  # Otherwise all requests of the first batch come before the grant.
+    return in_flight(depth, lambda number: request(running, scattered(number)))
+
+
+async def thin_guest(rig: Rig, node: int = 1) -> Guest:
+    """Returns a guest that has made its first write, at the end of a thin image."""
+    calls = (rig.one, rig.two)[node - 1]
+    await create(calls, "/image")
+    await calls.truncate("/image", 1024 * MIB)
+    running = Guest(rig, await calls.open("/image", os.O_RDWR | os.O_DIRECT), node)
+    await running.write_and_flush(1023 * MIB)
+    return running
 
 
 @row("guest: read 4 KiB")
@@ -292,3 +330,57 @@ async def guest_copies(rig: Rig) -> Work:
     assert await server.process.call(cloning) == 256 * BLOCK
     await rig.one.close(image)
     return await guest(rig, Guest.write)
+
+
+@row("guest: fill a hole in sequence, and flush each 4 KiB", LARGE)
+async def guest_fills_flushed(rig: Rig) -> Work:
+    running = await thin_guest(rig)
+    return repeated(lambda number: running.write_and_flush(number * BLOCK))
+
+
+@row("guest, 32 in flight: read 4 KiB")
+async def deep_reads(rig: Rig) -> Work:
+    await create(rig.one, "/image", TIMES * PAGE)
+    return await guest(rig, Guest.read, DEPTH)
+
+
+@row("guest, 32 in flight: overwrite 4 KiB")
+async def deep_writes(rig: Rig) -> Work:
+    await create(rig.one, "/image", TIMES * PAGE)
+    return await guest(rig, Guest.write, DEPTH)
+
+
+@row("guest, 32 in flight: write 4 KiB into a new MiB", LARGE)
+async def deep_first_writes(rig: Rig) -> Work:
+    running = await thin_guest(rig)
+    return in_flight(DEPTH, lambda number: running.write(scattered(number, MIB)))
+
+
+@row("guest, 32 in flight: write 4 KiB into a new MiB, and flush after 32", LARGE)
+async def deep_first_writes_flushed(rig: Rig) -> Work:
+    running = await thin_guest(rig)
+
+    async def work() -> None:
+        for numbers in batched(range(TIMES), DEPTH, strict=False):
+            await running.write_and_flush(*(scattered(number, MIB) for number in numbers))
+
+    return work
+
+
+# --- a failure -------------------------------------------------------------------------------------------------------
+
+
+@row("once: recover a node with 200 new files and 100 commits", LARGE, nodes=3)
+async def recovery(rig: Rig) -> Work:
+    await rig.two.mkdir("/d")
+    for number in range(200):
+        await create(rig.two, f"/d/{number}", PAGE)
+    running = await thin_guest(rig, 2)
+    await repeated(lambda number: running.write_and_flush(scattered(number, MIB)))()
+
+    async def work() -> None:
+        rig.points[2].machine.power_cut()
+        await create(rig.one, "/d/after", PAGE, sync=True)
+        assert any(rig.server(node).native.filesystem.recovery.replayed for node in (1, 3))
+
+    return work

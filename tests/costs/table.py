@@ -8,7 +8,8 @@ from tests.costs.rows import TIMES
 
 PAGE = Path(__file__).parents[2] / "bench/costs.md"
 TABLE = re.compile(r"(?m)(?:^\|.*\n)+")
-COLUMNS = ("FUSE requests", "messages", "disk reads", "disk writes", "flushes", "Python calls")
+SUMS = ("FUSE requests", "messages", "disk reads", "disk writes", "flushes", "Python calls")
+COLUMNS = (*SUMS, "reads and writes in series", "all disk requests in series", "messages in series")
 RISE_MAX = 0.05
 FALL_MAX = 0.2  # A gain that the table does not have could be lost again unnoticed.
 

@@ -4,7 +4,7 @@ import pytest
 
 from corral.gfs.ops.names import Names
 from tests.costs import hosts, table
-from tests.costs.rig import Costs, count
+from tests.costs.rig import Costs, count, in_series
 from tests.costs.rows import ROWS
 
 pytestmark = pytest.mark.interpreted  # Calls of compiled functions cannot be counted.
@@ -31,8 +31,13 @@ def test_the_table_has_no_other_rows():
     assert list(table.committed()) == list(ROWS)
 
 
+def test_requests_that_overlap_count_once_in_series():
+    spans = [(0, 9), (1, 2), (1, 3), (2, 4), (5, 6), (9, 11)]
+    assert (in_series(spans, 10), in_series(spans, 11)) == (3, 4)
+
+
 def test_a_rise_of_five_percent_is_the_limit():
-    before = Costs(100, 0, 0, 0, 0, 1000)
+    before = Costs(100, 0, 0, 0, 0, 1000, 0, 0, 0)
     assert table.changes(before, before._replace(requests=105)) == []
     assert table.changes(before, before._replace(requests=106, flushes=1, calls=700)) == [
         "FUSE requests rose from 100 to 106",
