@@ -67,8 +67,8 @@ def replay_what_may_be_lost(patch: pytest.MonkeyPatch) -> None:
     real = replay.scan
 
     async def hasty(device: Device, *arguments: Any) -> Any:
-        reads = {"read": device.read, "read_readable": device.read_readable}
-        return await real(SimpleNamespace(**reads, blocks=device.blocks, flush=_nothing), *arguments)  # type: ignore[arg-type]
+        same = {name: getattr(device, name) for name in ("read", "read_readable", "in_parallel", "blocks", "world")}
+        return await real(SimpleNamespace(**same, flush=_nothing), *arguments)  # type: ignore[arg-type]
 
     patch.setattr(replay, "scan", hasty)
 

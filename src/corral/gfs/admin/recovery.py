@@ -219,12 +219,14 @@ class JournalRecovery:
         """Writes zeros over dinodes that the failed node had freed, because it may not have done so itself, and their
         blocks must not look like files. Only the groups in this journal count. If a header is not in it, its group had
         gone to another node, which may have failed too and may have a newer image."""
-        volume = self.volume
+        volume, known = self.volume, dict(state.images)
 
         async def read(number: int) -> bytearray:
-            image = state.images.get(number)
-            return await volume.device.read_metadata(number, volume.fsid) if image is None else bytearray(image)
+            if number not in known:
+                known[number] = bytes(await volume.device.read_metadata(number, volume.fsid))
+            return bytearray(known[number])
 
+        freed: list[int] = []
         for number in sorted(state.revoked_numbers):
             try:
                 rgrp = volume.rgrp_of(number)
@@ -234,7 +236,8 @@ class JournalRecovery:
             except BlockDamaged:
                 continue
             if recorded == fmt.FREE:
-                await volume.device.write(number, [fmt.ZERO_BLOCK])
+                freed.append(number)
+        await volume.device.write_runs((number, fmt.ZERO_BLOCK) for number in freed)
 
     # --- after the gate has opened -----------------------------------------------------------------------------------
 

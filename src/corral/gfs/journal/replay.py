@@ -2,9 +2,16 @@
 
 Used by a mount for its own slot, by a survivor for the slot of a failed node, and by fsck. Everything that is read is
 checked. The newest commit may be incomplete; any other damage raises JournalDamaged, and the journal is not changed.
+
+The search for the head reads the whole ring, and the commits are checked in those same bytes. That is safe because the
+owner of the journal is gone, so the ring does not change during a scan.
+
+Invariant:
+  GFS-220  A replay uses only bytes that the device has returned after the flush of this scan. The zeros that stand for
+           an unreadable block never count as a torn commit.
 """
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from errno import ENODATA
 from typing import Final, final
 
@@ -13,8 +20,13 @@ from corral.gfs.disk.device import Device
 from corral.gfs.disk.owner import Writer
 from corral.gfs.journal import logblocks
 from corral.gfs.journal.ring import Ring
+from corral.gfs.locking.yielding import Yielder
 
-SCAN: Final = 256  # blocks read at a time
+SCAN: Final = 256  # A ring is read in pieces of so many blocks.
+WINDOW: Final = 4  # So many pieces are read at the same time.
+KEPT_MAX: Final = 32  # A scan keeps at most so many pieces beside its window. That is all of a default journal.
+
+Commit = tuple[list[tuple[int, bytes]], list[int]]  # A commit has images with their block numbers, and revokes.
 
 
 class JournalDamaged(Exception):
@@ -63,6 +75,83 @@ async def _read_ring(device: Device, ring: Ring, position: int, length: int) -> 
     return content
 
 
+@final
+class _Reader:
+    """Reads a ring in windows, and keeps up to `kept_max` of the pieces that a replay needs. `flawed` has the indexes
+    of the pieces with an unreadable block."""
+
+    def __init__(self, device: Device, ring: Ring, kept_max: int) -> None:
+        self.device: Final = device
+        self.ring: Final = ring
+        self.flawed: Final[set[int]] = set()
+        self._kept_max: Final = kept_max
+        self._pieces: Final = range(-(-ring.blocks // SCAN))
+        self._window: Final[dict[int, bytearray]] = {}
+        self._kept: dict[int, bytearray] = {}
+
+    async def headers(self, slot: int, uuid: bytes) -> list[LogHeader]:
+        """Returns every valid log header in the ring that can be read, newest first."""
+        headers: list[LogHeader] = []
+        newest: LogHeader | None = None
+        for first in self._pieces[::WINDOW]:
+            await self._load(first)
+            for index in sorted(self._window):
+                for header in self._headers_in(index, slot, uuid):
+                    headers.append(header)
+                    if newest is None or header.sequence > newest.sequence:
+                        newest = header
+            self._keep(newest)
+        return sorted(headers, key=lambda header: header.sequence, reverse=True)
+
+    async def read(self, position: int, length: int) -> bytearray:
+        """Returns blocks of the ring, from memory if possible. Raises ENODATA if one of them is unreadable."""
+        content = bytearray()
+        while length:
+            index, at = divmod(position, SCAN)
+            if index not in self._kept and index not in self._window:
+                await self._load(index)
+            count = min(length, SCAN - at, self.ring.blocks - position)
+            if index in self.flawed:
+                content += await _read_ring(self.device, self.ring, position, count)
+            else:
+                content += (self._kept.get(index) or self._window[index])[at * fmt.BLOCK : (at + count) * fmt.BLOCK]
+            position, length = (position + count) % self.ring.blocks, length - count
+        return content
+
+    async def _load(self, first: int) -> None:
+        self._window.clear()
+        await self.device.in_parallel(self._pieces[first : first + WINDOW], self._load_piece)
+
+    async def _load_piece(self, index: int) -> None:
+        position, content = index * SCAN, bytearray()
+        unreadable: list[int] = []
+        for number, count in self.ring.runs(position, min(SCAN, self.ring.blocks - position)):
+            content += await self.device.read_readable(number, count, unreadable)
+        self._window[index] = content
+        if unreadable:
+            self.flawed.add(index)
+
+    def _headers_in(self, index: int, slot: int, uuid: bytes) -> Iterator[LogHeader]:
+        content = self._window[index]
+        for position, at in enumerate(range(0, len(content), fmt.BLOCK), index * SCAN):
+            magic, kind, *_ = fmt.HEADER.unpack_from(content, at)
+            if magic == fmt.MAGIC and kind == fmt.LOG_HEADER:
+                header = _header(content[at : at + fmt.BLOCK], self.ring, position, slot, uuid)
+                if header is not None:
+                    yield header
+
+    def _keep(self, newest: LogHeader | None) -> None:
+        """Keeps the pieces from the tail of the newest header so far to the end of its commit. A wrong choice only
+        costs a second read."""
+        pieces, blocks = self._kept | self._window, self.ring.blocks
+        needed = sorted(pieces)
+        if newest is not None:
+            start = newest.tail[0] // SCAN * SCAN
+            length = newest.tail[0] - start + (newest.position - newest.tail[0]) % blocks + newest.length
+            needed = [index for index in needed if (index * SCAN - start) % blocks < length]
+        self._kept = {index: pieces[index] for index in needed[: self._kept_max]}
+
+
 async def replay_slot(
     device: Device,
     ring: Ring,
@@ -86,25 +175,9 @@ async def replay_slot(
     return state
 
 
-async def read_headers(
-    device: Device, ring: Ring, slot: int, uuid: bytes, unreadable: list[int] | None = None
-) -> list[LogHeader]:
-    """Every valid log header in the ring that can be read, newest first. `unreadable` gets the other blocks."""
-    headers: list[LogHeader] = []
-    for position in range(0, ring.blocks, SCAN):
-        count = min(SCAN, ring.blocks - position)
-        content = bytearray()
-        for number, length in ring.runs(position, count):
-            content += await device.read_readable(number, length, unreadable)
-        for index in range(count):
-            at = index * fmt.BLOCK
-            magic, kind, *_ = fmt.HEADER.unpack_from(content, at)
-            if magic == fmt.MAGIC and kind == fmt.LOG_HEADER:
-                header = _header(content[at : at + fmt.BLOCK], ring, position + index, slot, uuid)
-                if header is not None:
-                    headers.append(header)
-    headers.sort(key=lambda header: header.sequence, reverse=True)
-    return headers
+async def read_headers(device: Device, ring: Ring, slot: int, uuid: bytes) -> list[LogHeader]:
+    """Every valid log header in the ring that can be read, newest first."""
+    return await _Reader(device, ring, 0).headers(slot, uuid)
 
 
 async def scan(device: Device, ring: Ring, slot: int, uuid: bytes) -> JournalState:
@@ -112,16 +185,16 @@ async def scan(device: Device, ring: Ring, slot: int, uuid: bytes) -> JournalSta
     # A node that was killed before its flush has left its last commit in the device's cache only. If power fails during
     # the replay, no image of it may be in its place without the commit (GFS-4).
     await device.flush()
-    unreadable: list[int] = []
-    headers = await read_headers(device, ring, slot, uuid, unreadable)
+    reader = _Reader(device, ring, KEPT_MAX)
+    headers = await reader.headers(slot, uuid)
     try:
         for header in headers[:2]:
-            if await read_commit(device, ring, header) is not None:
+            if _commit(await reader.read(header.position, header.length), device, ring, header) is not None:
                 state = JournalState(header, headers[0].sequence + 1, ring.blocks)
-                if unreadable:
+                if reader.flawed:
                     await _confirm_head(device, ring, state)
                 if not state.clean:
-                    await _collect(device, ring, slot, uuid, state)
+                    await _collect(reader, slot, uuid, state)
                 return state
     except OSError as error:
         if error.errno != ENODATA:
@@ -156,11 +229,13 @@ def _header(block: bytearray, ring: Ring, position: int, slot: int, uuid: bytes)
     return header if header.plausible(ring.blocks) else None
 
 
-async def read_commit(
-    device: Device, ring: Ring, header: LogHeader
-) -> tuple[list[tuple[int, bytes]], list[int]] | None:
+async def read_commit(device: Device, ring: Ring, header: LogHeader) -> Commit | None:
+    return _commit(await _read_ring(device, ring, header.position, header.length), device, ring, header)
+
+
+def _commit(blocks: bytearray, device: Device, ring: Ring, header: LogHeader) -> Commit | None:
     """The images and revokes of a complete commit; None if any part of it is missing, torn or stale."""
-    content = bytes(await _read_ring(device, ring, header.position, header.length))
+    content = bytes(blocks)
     tags: list[tuple[int, int]] = []
     revokes: list[int] = []
     for index in range(1, 1 + header.descriptors + header.revoke_blocks):
@@ -202,17 +277,18 @@ def _is_image(image: bytes, number: int, checksum: int) -> bool:
     return fmt.checksum_of(image) == checksum and fmt.HEADER.unpack_from(image)[3] == number and fmt.verified(image)
 
 
-async def _collect(device: Device, ring: Ring, slot: int, uuid: bytes, state: JournalState) -> None:
+async def _collect(reader: _Reader, slot: int, uuid: bytes, state: JournalState) -> None:
     """Reads all commits from the tail to the head: the newest image of each block, without revoked ones."""
+    device, ring = reader.device, reader.ring
+    yielder = Yielder(device.world)  # Commits in memory need no wait, and the mount must go on serving.
     position, sequence = state.head.tail
     newest: dict[int, tuple[int, bytes]] = {}
     revoked: dict[int, int] = {}
     while True:
-        block = await device.read(ring.address(position))
-        header = _header(block, ring, position, slot, uuid)
+        header = _header(await reader.read(position, 1), ring, position, slot, uuid)
         commit = None
         if header is not None and header.sequence == sequence:
-            commit = await read_commit(device, ring, header)
+            commit = _commit(await reader.read(position, header.length), device, ring, header)
         if header is None or commit is None:
             raise JournalDamaged(
                 f"journal {slot}: commit {sequence} at position {position} is damaged; run fsck, which uses the others"
@@ -226,6 +302,7 @@ async def _collect(device: Device, ring: Ring, slot: int, uuid: bytes, state: Jo
             break
         position = (position + header.length) % ring.blocks
         sequence += 1
+        await yielder.step(header.length)
     state.revoked_numbers = set(revoked)
     for number, (logged, image) in newest.items():
         if logged >= revoked.get(number, 0):

@@ -55,6 +55,24 @@ def test_plant_a_range_is_used_before_its_commit(patch):
     patch.setattr(Creation, "_next_range", next_range)
 
 
+def test_a_replay_erases_neighbouring_freed_dinodes_together():
+    pair = Pair()
+    disk, names = pair.cluster.disk, [b"%d" % number for number in range(20)]
+    inos = [pair.run(pair.one.mknod(ROOT, name, 0o100644, 0, ME)).ino for name in names]
+    for name, ino in zip(names, inos, strict=True):
+        pair.one.forget(ino, 1)
+        pair.run(pair.one.unlink(ROOT, name, ME))
+    pair.world.settle()
+    pair.run(pair.one.volume.journal.commit())
+    failed = pair.cluster.kill(pair.cluster.nodes[0])
+    for ino in inos:
+        disk.content[ino * BLOCK] = 1
+    disk.log = []
+    pair.run(pair.cluster.recover(failed, []))
+    assert all(disk.content[ino * BLOCK : (ino + 1) * BLOCK] == fmt.ZERO_BLOCK for ino in inos)
+    assert sum(kind == "write" and offset // BLOCK in inos for kind, offset, _ in disk.log) < 5
+
+
 def test_no_number_is_shared_with_a_mount_of_an_earlier_version():
     """Such a mount continues the range of its slot, and then takes the next one of `inum`, without a commit."""
 

@@ -5,8 +5,10 @@ from random import Random
 import pytest
 
 from corral.gfs.journal import journal as journal_module
+from corral.gfs.journal import replay
 from corral.gfs.journal.replay import JournalDamaged, put_in_place, scan, write_clean_header
 from corral.gfs.locking.glock import INODE, Glock
+from tests.support.plants.beside import caught_by
 from tests.unit.gfs.disk.journals import BLOCK, UUID, Bench, Cell
 
 pytestmark = pytest.mark.interpreted  # `Cell` derives from a class that is compiled
@@ -188,6 +190,62 @@ def test_what_a_killed_node_had_not_flushed_is_durable_before_it_is_put_in_place
     state = b.run(scan(b.device, b.ring, 0, UUID))
     b.run(put_in_place(b.device, state))
     assert [kind for kind, _, _ in log] == ["flush", "write", "flush"]
+
+
+@pytest.mark.parametrize("kept", [0, 2, 100])
+def test_a_scan_finds_the_same_however_much_it_keeps(b: Bench, kept: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The pieces are so short that commits lie across them, and across the end of the ring."""
+    for step in range(1, 40):
+        for number in range(100 + step % 7, 101 + step % 7 + step % 5):
+            b.set(number, step)
+        position = b.journal.position
+        b.commit()
+        wraps = b.journal.position < position  # The end of this commit is read before its header.
+        b.world.settle()  # A slice may follow the commit.
+        expected, before = b.replay(), b.device.read_bytes
+        with monkeypatch.context() as patch:
+            patch.setattr(replay, "SCAN", 3)
+            patch.setattr(replay, "KEPT_MAX", kept)
+            assert b.replay() == expected
+        again = (b.device.read_bytes - before) // BLOCK - b.ring.blocks
+        assert again <= (0 if kept == 100 and not wraps else b.journal.used + 3 * replay.WINDOW * 3)
+
+
+@pytest.mark.parametrize("is_clean", [False, True])
+def test_a_scan_keeps_only_a_few_pieces_that_it_needs(
+    b: Bench, is_clean: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for number in range(100, 108):
+        b.set(number, 1)
+        b.commit()
+    if is_clean:
+        b.run(b.journal.close())
+    monkeypatch.setattr(replay, "SCAN", 2)
+    reader = replay._Reader(b.device, b.ring, 3)
+    b.run(reader.headers(0, UUID))
+    assert (len(reader._kept), len(reader._window)) == (1 if is_clean else 3, replay.WINDOW)
+
+
+def test_an_unreadable_image_does_not_make_the_newest_commit_look_torn(b: Bench) -> None:
+    b.set(100, 1)
+    b.commit()
+    b.disk.unreadable.add(b.ring.address(b.journal.position - 1))
+    try:
+        replayed = b.replay()
+    except JournalDamaged:
+        return
+    assert replayed == {100: 1}, "GFS-220"
+
+
+@caught_by("GFS-220", test_an_unreadable_image_does_not_make_the_newest_commit_look_torn)
+def test_plant_a_replay_uses_the_zeros_of_its_scan(monkeypatch: pytest.MonkeyPatch) -> None:
+    load = replay._Reader._load
+
+    async def forgetful(reader: replay._Reader, first: int) -> None:
+        await load(reader, first)
+        reader.flawed.clear()
+
+    monkeypatch.setattr(replay._Reader, "_load", forgetful)
 
 
 def test_a_write_error_breaks_the_journal_for_good(b: Bench) -> None:
