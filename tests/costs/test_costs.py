@@ -19,12 +19,11 @@ def test_an_operation_costs_what_the_table_has(title):
 
 @pytest.mark.slow
 def test_a_failure_and_a_join_read_no_more_with_more_hosts():
-    """GFS-179: they read one journal of 4 MiB. A start reads each journal up to three times, depending on which mounts
-    meet in the first round. A rest may cost the same for each host."""
+    """GFS-179: they read one journal of 4 MiB. A start and a rest may cost the same for each host."""
     few, many = (hosts.measure(count, 1, journal_blocks=1024) for count in (3, 6))
     assert many.failure.mib_read < 1.1 * few.failure.mib_read < 6
     assert many.join.mib_read < 1.1 * few.join.mib_read < 6
-    assert many.start.mib_read / 6 < 1.1 * 3 * 4
+    assert many.start.mib_read / 6 < 1.2 * few.start.mib_read / 3
     assert many.rest.mib_read / 6 < 1.2 * few.rest.mib_read / 3
 
 

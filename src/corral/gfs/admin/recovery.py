@@ -74,6 +74,7 @@ class JournalRecovery:
         self._untidy: Round | None = None  # a round after which this mount tidies up, if it is the first writer
         self._relies_on_another = False  # It has not looked for unlinked files since the last failure of a mount.
         self._stopped = False
+        self._clean: set[int] = set()  # Interrupted starts have replayed the journals of these slots.
         self._under_way: dict[int, list[Any]] = {}  # slot -> futures of the rounds that wait for its replay
 
     async def start(self, round: Round | None) -> None:
@@ -81,6 +82,7 @@ class JournalRecovery:
         filesystem. Raises JournalDamaged or BlockDamaged if no node can replay a journal, OSError if this node cannot
         do so now. May be called again."""
         identity = round.id if round is not None else 0
+        self._forget_clean(round)
         self.started = -1
         self.failed.clear()
         self.replaying = self.volume.slot  # The status shows these reads as a replay too.
@@ -91,7 +93,7 @@ class JournalRecovery:
                 await self._learn_slots(round)
         finally:
             self.replaying = None
-        for slot in self._slots(round):
+        for slot in [each for each in self._slots(round) if each not in self._clean]:
             self.replaying = slot
             try:
                 await self._recover(slot)
@@ -108,6 +110,14 @@ class JournalRecovery:
                 self.replaying = None
         self._note_work(round)
         self.started, self.damage = identity, ""
+
+    def _forget_clean(self, round: Round | None) -> None:
+        """Each mount that joins at the start of a cluster interrupts the round. The journals that this mount has
+        replayed until then stay clean, because no gate opens before it has ended a start (GFS-178)."""
+        if round is None or self.started != -1 or self.failed:
+            self._clean.clear()
+        else:
+            self._clean -= {entry.slot for entry in (*round.members, *round.failed)}
 
     async def _count_journals(self) -> None:
         """Reads the superblock again, because other nodes may have added journals, and used them, since this node read
@@ -206,6 +216,7 @@ class JournalRecovery:
             self.scan_wanted = True
         self.note_parking(state)
         self.unmerged.add(slot)
+        self._clean.add(slot)
 
     def note_parking(self, state: JournalState) -> None:
         """Notes the files with parked extents in a replayed journal, because no program may ever open them again."""
