@@ -167,7 +167,7 @@ def test_datastores_are_found_through_links_and_pools_and_read_once(libvirt, hos
 
 @pytest.mark.parametrize("policy", ["", "startupPolicy='optional'"])
 @pytest.mark.parametrize("is_late", [False, True])
-def test_only_a_missing_medium_is_left_out_of_the_first_starts(libvirt, host, tmp_path, policy, is_late):
+def test_only_a_missing_medium_is_left_out_of_the_first_starts(libvirt, host, tmp_path, caplog, policy, is_late):
     """libvirt leaves an optional medium out after any error."""
     source = f"<source file='{tmp_path}/cd' {policy}/><target dev='sda'/>"
     domain, libvirt.VIR_DOMAIN_START_FORCE_BOOT = in_state(libvirt, (5, 0)), 8
@@ -180,6 +180,7 @@ def test_only_a_missing_medium_is_left_out_of_the_first_starts(libvirt, host, tm
         (tmp_path / "cd").unlink()
     asyncio.run(host.start(UUID, from_disk=False, skips_failing_media=is_late))
     assert (domain.updateDeviceFlags.called, domain.createWithFlags.called) == (not policy, True)
+    assert f"runs without its medium '{tmp_path}/cd'" in caplog.text
 
 
 def test_a_hook_that_libvirt_cannot_run_is_announced(host):

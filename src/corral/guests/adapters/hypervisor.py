@@ -3,6 +3,7 @@
 Only `migrations` and the methods below "the actions" change a guest (GUEST-10).
 """
 
+import logging
 import os
 import threading
 import time
@@ -43,6 +44,8 @@ DISK_ERRORS: Final = {1: "a request of its disk {} has failed", 2: "there is no 
 MIGRATES_VIRTIOFS: Final = 10_005_000  # From this version on, only libvirt knows whether a shared directory migrates.
 NAMED: Final = (Kind.INTERFACE, Kind.NETWORK, Kind.FILTER, Kind.SECRET, Kind.SECURITY)  # A host can list these.
 JOB_S: Final = 1800  # A migration or a merge is aborted after this time.
+
+log = logging.getLogger("corral.guests")
 
 _to_look: Final = Threads(1)
 _to_act: Final = Threads(8)
@@ -460,6 +463,10 @@ class Hypervisor:
                 if medium.format == "volume" or medium in missing:
                     domain.updateDeviceFlags(drive, libvirt.VIR_DOMAIN_AFFECT_CONFIG)
             domain.createWithFlags(libvirt.VIR_DOMAIN_START_FORCE_BOOT if from_disk else 0)
+            for medium in missing:
+                log.warning(
+                    "the guest %r runs without its medium %r, which cannot be read", domain.name(), medium.value
+                )
 
     @_to_resume
     def retry_io(self, uuid: str) -> str:
