@@ -21,8 +21,8 @@ from pathlib import Path
 from typing import Final
 
 from bench.common import Missing, Row
+from bench.fusepeers import MIB, PAGE
 from bench.guests import fill, fio, fragmented, loop_device, removed, repeated, written_cluster, xfs_on
-from bench.peers import MIB, PAGE
 
 from corral.real.syscalls import copy_file_range
 

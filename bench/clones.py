@@ -25,9 +25,9 @@ from typing import Final
 from bench import common, snapshots
 from bench.aged import SIZE, copy, first_thousand, xfs
 from bench.common import Row
+from bench.fusepeers import MIB, PAGE
 from bench.guests import NODES, fill, fio, first_writes, removed, written_cluster
 from bench.lun import wait_until_idle
-from bench.peers import MIB, PAGE
 
 from corral.localcluster.layout import Layout
 

@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 
 from bench import common
 from bench.common import Missing, cpu_of
-from bench.peers import MIB, PAGE
+from bench.fusepeers import MIB, PAGE
 
 from corral.localcluster.layout import Layout
 

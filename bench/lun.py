@@ -41,8 +41,8 @@ from unittest import SkipTest
 
 from bench import common
 from bench.common import Missing, Row, Spent
+from bench.fusepeers import MIB, PAGE, Peer, sources
 from bench.guests import DETECT, fill, fio, fragmented, loop_device, repeated, sparse, xfs_on
-from bench.peers import MIB, PAGE, Peer, sources
 from tests.released.version import ROOT, V0_5, Version
 from tests.support.real.slowlun import slow_lun
 

@@ -30,8 +30,8 @@ from typing import Any, Final
 
 from bench.aged import WRITES
 from bench.common import Results, Row
+from bench.fusepeers import MIB, PAGE
 from bench.guests import fio, fragmented, sparse, written_cluster
-from bench.peers import MIB, PAGE
 from bench.snapshots import READS
 from tests.released.version import V0_5
 

@@ -16,7 +16,7 @@ from bench.tables import headline_table, page_tables
 from bench.targets import TARGETS, Target, target_of
 
 NOTABLE = 1.1  # times better or worse; less is noise on a shared machine
-BENCHES = ("dlm", "locks", "recovery", "files", "peers", "lockpeers")
+BENCHES = ("dlm", "locks", "recovery", "files", "fusepeers", "lockpeers")
 
 
 def committed(bench: str, revision: str) -> Run | None:

@@ -26,9 +26,9 @@ from typing import Final
 from bench import common
 from bench.aged import SIZE, WRITES, xfs
 from bench.common import Results, Row
+from bench.fusepeers import PAGE
 from bench.guests import fill, fio, first_writes, fragmented, removed, written_cluster
 from bench.lun import is_idle, wait_until_idle
-from bench.peers import PAGE
 from msgspec.structs import replace
 from tests.released.version import ROOT, V0_5, Version
 

@@ -44,7 +44,7 @@ HEADLINES: Final = (
     ("clones", CLONED),
     ("snapshots", PAUSE),
     ("replicas", CHANGED),
-    *(("peers", job) for job in (CREATE, APPEND)),
+    *(("fusepeers", job) for job in (CREATE, APPEND)),
 )
 TABLES: Final = (
     (
@@ -99,7 +99,7 @@ TABLES: Final = (
         Job("random reads of a guest during a transfer at 1 MiB/s"),
     ),
     (
-        "peers",
+        "fusepeers",
         CREATE,
         *beside_moosefs("stat", "ls -l, entries", "rename", "unlink", "4 KiB files + fsync", "sequential write"),
         *beside_moosefs("sequential read, cold", "git clone"),

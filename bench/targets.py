@@ -85,7 +85,7 @@ TARGETS: Final = {
         Target("an hourly transfer *", 1.5, RELEASE),
         Target("peak memory *", 200),
     ),
-    "peers": (
+    "fusepeers": (
         Target("create: corral", 1.3, "MooseFS"),
         Target("stat: corral", 2, "MooseFS"),
         Target("ls -l, entries: corral", 0.6, "MooseFS"),

@@ -3,7 +3,7 @@
     plain     a directory of the filesystem that has all backing files ($TMPDIR), usually ext4
     floor     bench/floor.c: one thread of C behind the same FUSE interface, without cluster or journal
     corral    three mounts of a local cluster; the guests run on node 1
-    MooseFS   as in bench/peers.py
+    MooseFS   as in bench/fusepeers.py
 
 Every backing file and every image is fully written before it is measured, except the thin image itself. A row that
 writes ends with an fsync, which counts. `CPU µs` is what the servers spent for each request of fio.
@@ -52,8 +52,8 @@ from typing import Any, Final, NamedTuple
 
 from bench import aged, clones, common, lun, snapshots
 from bench.common import HEADING, Missing, Results, Row, until
+from bench.fusepeers import MIB, PAGE, Peer, moosefs
 from bench.guests import NODES, Run, fill, fio, removed, repeated, servers_of, sparse, written_cluster
-from bench.peers import MIB, PAGE, Peer, moosefs
 from tests.support.real import mountns
 
 from corral.api.scrubs import ScrubOptions

@@ -1,6 +1,6 @@
 """Runs a benchmark as users run corral: from the wheel with the compiled engines, on the Python that hosts get.
 
-python -m bench.wheel peers --runs 3
+python -m bench.wheel fusepeers --runs 3
 """
 
 import os
@@ -12,7 +12,7 @@ from tests.support import builds
 
 def main() -> None:
     if len(sys.argv) < 2:
-        raise SystemExit("name a program of bench/, for example: python -m bench.wheel peers")
+        raise SystemExit("name a program of bench/, for example: python -m bench.wheel fusepeers")
     environment = os.environ | {"PYTHONPATH": str(builds.installed_wheel())}
     command = [sys.executable, "-m", f"bench.{sys.argv[1]}", *sys.argv[2:]]
     raise SystemExit(subprocess.run(command, env=environment).returncode)

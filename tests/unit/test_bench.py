@@ -52,4 +52,4 @@ def run_of(medians: dict[str, float], unit: str) -> Run:
 def test_a_row_is_judged_by_its_ratio(job: str, unit: str, own: float, peer: float | None, remarks: str) -> None:
     old = run_of({f"{job}: corral": 100, f"{job}: MooseFS": 50}, unit)
     new = run_of({f"{job}: corral": own} | ({f"{job}: MooseFS": peer} if peer else {}), unit)
-    assert next(differences("peers", old, new)).endswith(f"  {remarks}")
+    assert next(differences("fusepeers", old, new)).endswith(f"  {remarks}")

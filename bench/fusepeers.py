@@ -1,4 +1,4 @@
-"""File operations beside the filesystems that people choose instead, in one run.
+"""File operations beside other FUSE filesystems, in one run.
 
     corral         three mounts of a local cluster, on an image
     passthrough    a FUSE server in C without cache or journal, for one node: an example of Debian's libfuse3-dev
@@ -15,7 +15,7 @@ their CPU time is that of one file. Where the figure is in MB/s, it is that of a
 
 Each peer is skipped with the reason if it is not installed. Needs root and /dev/fuse.
 
-    python -m bench.peers [--runs 3] [--files 1000] [--only corral] [--json FILE]
+    python -m bench.fusepeers [--runs 3] [--files 1000] [--only corral] [--json FILE]
 """
 
 import argparse
@@ -383,7 +383,7 @@ def main() -> None:
         for run in range(options.runs):
             for name, peer in peers.items():  # in turn, so that all have the same minutes of the machine
                 found.setdefault(name, []).append(Work(peer, options.files, run, found_sources).figures)
-    results = Results("peers", files=options.files)
+    results = Results("fusepeers", files=options.files)
     print(HEADING)
     for title in TITLES:
         for name, runs in found.items():
