@@ -12,7 +12,7 @@ BODY ?= mounts.shared
 SEED ?= 1
 SECONDS ?= $(if $(filter fuzz,$(MAKECMDGOALS)),60,600)
 
-.PHONY: help install check lint types layers unit test test-changed test-engines test-nodes test-slow test-year test-repair packages test-tools test-wheel test-wheel-nodes test-wheel-engines test-rare stories budgets costs sim campaign campaign-report dlm-model plants fuzz demo interrupts linear oracle providers soak test-compiled test-installed test-deb test-clusters test-san test-san-all test-san-kernel bench bench-dlm bench-group bench-ports bench-fusepeers bench-vm bench-lockpeers bench-growth bench-restarts bench-ha bench-diff tree pins deb rpm site system clean
+.PHONY: help install check lint types layers unit test test-changed test-engines test-nodes test-slow test-year test-repair packages test-tools test-wheel test-wheel-nodes test-wheel-engines test-rare stories budgets costs sim campaign campaign-report dlm-model plants fuzz demo interrupts linear oracle providers soak test-compiled test-installed test-deb test-clusters test-san test-san-all test-san-kernel bench bench-dlm bench-group bench-ports bench-peers bench-fusepeers bench-vm bench-lockpeers bench-growth bench-restarts bench-ha bench-diff tree pins deb rpm site system clean
 
 help:  ## this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 16
@@ -193,6 +193,9 @@ bench-group: $(STAMP)  ## ordered messages, beside Debian's corosync where it is
 
 bench-ports: $(STAMP)  ## requests and messages of ports, beside ZeroMQ with encryption (four minutes)
 	$(BIN)/python -m bench.wheel ports
+
+bench-peers: $(STAMP)  ## corral beside GFS2 and OCFS2, on three kernels in user mode (root; half an hour): [OPTIONS='thin-* --filesystems corral OCFS2']
+	set -f; $(BIN)/python -m bench.wheel peers $(OPTIONS)
 
 bench-fusepeers: $(STAMP)  ## file operations beside a C server without a cluster and MooseFS, where they are installed (root; five minutes)
 	$(BIN)/python -m bench.wheel fusepeers

@@ -209,11 +209,12 @@ def about() -> dict[str, Any]:
         done = subprocess.run(["git", *arguments], capture_output=True, text=True, cwd=Path(__file__).parent)
         return done.stdout.strip()
 
+    program = Path(sys.argv[0].removesuffix("/__main__.py")).stem
     return {
         "date": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()),
         "commit": git("rev-parse", "--short", "HEAD"),
         "changed": bool(git("status", "--porcelain", "--", "../src")),
-        "command": " ".join(["python", "-m", Path(sys.argv[0]).stem, *sys.argv[1:]]).replace("-m ", "-m bench.", 1),
+        "command": " ".join(["python", "-m", f"bench.{program}", *sys.argv[1:]]),
         "python": platform.python_version(),
         "kernel": platform.release(),
         "cpus": os.cpu_count(),

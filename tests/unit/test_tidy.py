@@ -251,7 +251,7 @@ def test_no_leftovers() -> None:
     mine = Path(__file__)
     found = [
         f"{name(path)}:{len(text[: match.end()].splitlines())}: {what}"
-        for path in (*SOURCES, *TESTS, *PAGES, *(ROOT / "bench").glob("*.py"))
+        for path in (*SOURCES, *TESTS, *PAGES, *(ROOT / "bench").rglob("*.py"))
         if path != mine and (text := path.read_text())
         for pattern, what in LEFTOVERS
         for match in pattern.finditer(text)

@@ -16,6 +16,7 @@ from tests.support import builds
 ROOT = Path(__file__).parents[3]
 KERNEL = "linux.uml"
 NO_RAID = "initcall_blacklist=raid6_select_algo"  # It would measure the algorithms of RAID 6 for a second.
+ON_HOST_FILES = ("noreboot", "con=null", "con0=null,fd:1", "root=/dev/root", "rootfstype=hostfs", "rootflags=/", "ro")
 MEMORY = "192M"
 MEMORY_DIRECTORY = Path("/dev/shm")  # the guest's memory is a file here
 PATH = "/usr/sbin:/usr/bin:/sbin:/bin"
@@ -23,7 +24,7 @@ SECONDS = 600
 TRIAL_SECONDS = 120
 
 
-def kernel(guest: int) -> list[str]:
+def kernel(guest: int, *preloaded: Path) -> list[str]:
     """Returns the beginning of the command that starts a guest. A guest is several times faster when its kernel and its
     programs share one processor. Its number and the worker of pytest choose that processor."""
     processors = sorted(os.sched_getaffinity(0))
@@ -31,7 +32,7 @@ def kernel(guest: int) -> list[str]:
     processor = processors[(guest + worker) % len(processors)]
     has_amx = " amx_tile" in Path("/proc/cpuinfo").read_text()
     libraries = (builds.library(f"tests/support/real/{name}.c") for name in ["interrupts", *["registers"] * has_amx])
-    preload = ["env", f"LD_PRELOAD={':'.join(map(str, libraries))}"]
+    preload = ["env", f"LD_PRELOAD={':'.join(map(str, (*libraries, *preloaded)))}"]
     return ["taskset", "--cpu-list", str(processor), *preload, shutil.which(KERNEL, path=PATH) or KERNEL, NO_RAID]
 
 
@@ -57,11 +58,7 @@ def boot(directory: Path, script: str, seconds: float, *options: str) -> str:
     pages = builds.library("tests/support/real/pages.c")
     init.write_text(f"#!/bin/sh\nexport PATH={PATH} LD_PRELOAD={shlex.quote(str(pages))}\n{script}\npoweroff -f\n")
     init.chmod(0o700)
-    command = [
-        *(*kernel(1), *options, "quiet", "noreboot", "con=null"),
-        *("con0=null,fd:1", "root=/dev/root", "rootfstype=hostfs", "rootflags=/", "ro"),
-        *(f"init={init}", f"uml_dir={directory}", "umid=trial"),
-    ]
+    command = [*kernel(1), *options, "quiet", *ON_HOST_FILES, f"init={init}", f"uml_dir={directory}", "umid=trial"]
     return _run(command, directory, seconds, TMPDIR=str(MEMORY_DIRECTORY))[1]
 
 
