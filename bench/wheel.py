@@ -4,7 +4,6 @@ python -m bench.wheel fusepeers --runs 3
 """
 
 import os
-import subprocess
 import sys
 
 from tests.support import builds
@@ -15,7 +14,7 @@ def main() -> None:
         raise SystemExit("name a program of bench/, for example: python -m bench.wheel fusepeers")
     environment = os.environ | {"PYTHONPATH": str(builds.installed_wheel())}
     command = [sys.executable, "-m", f"bench.{sys.argv[1]}", *sys.argv[2:]]
-    raise SystemExit(subprocess.run(command, env=environment).returncode)
+    os.execve(sys.executable, command, environment)  # A parent would kill it during its cleanup after an interrupt.
 
 
 if __name__ == "__main__":
