@@ -28,6 +28,7 @@ TEST_NAME = "corral-hook-test"  # The service starts a guest of this name to lea
 TEST_REFUSAL = "the hook of corral works"
 ANSWER_S = 60
 LOCAL_S = 6  # An unlisted guest without a file on a datastore waits this long for the service, and for the datastores.
+HOOK = "/etc/libvirt/hooks/qemu.d/corral"
 PREFIX = "corral: "
 ADMITTED = "admitted"
 ABSENT = (errno.ENOENT, errno.ENOTDIR, errno.EACCES, errno.EPERM)  # Only another user's mount refuses root.
@@ -154,7 +155,8 @@ def _refusal_without_service(uuid: str, *, is_listed: bool, is_local: bool) -> s
         if error not in ABSENT:
             return f"the guest may be protected, because {mount} cannot be read ({os.strerror(error)}), and {cause}"
     if 0 not in _look_up("", ANSWER_S).values():
-        return f"the guest may be protected, because no mounted datastore has the records, and {cause}"
+        doubt = f"the guest may be protected, because no mounted datastore has the records, and {cause}"
+        return f"{doubt}. If the cluster protects no guest any more, remove {HOOK}"
     return ""
 
 

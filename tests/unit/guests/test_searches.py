@@ -83,6 +83,18 @@ def test_searches_that_were_given_up_take_no_thread_from_a_guest_that_needs_the_
     asyncio.run(run())
 
 
+def test_unprotected_guests_whose_images_hang_take_no_thread_from_a_protected_one(datastore, monkeypatch):
+    monkeypatch.setattr(images, "all_files", lambda _: datastore.freed.wait(20))
+    arguments, datastore.held = (datastore.definition, {str(datastore.path): "data"}), set()
+
+    async def run():
+        await asyncio.wait([asyncio.ensure_future(datastore.store.all_files(*arguments)) for _ in range(6)], timeout=0)
+        async with asyncio.timeout(10):
+            assert (await datastore.store.examine(*arguments, ())).name == "web"
+
+    asyncio.run(run())
+
+
 @pytest.mark.parametrize("kind", ["beside", "late"])
 def test_a_search_waits_for_a_file_that_no_image_list_names(datastore, kind):
     async def run():

@@ -119,6 +119,14 @@ def test_a_long_pause_and_a_jump_of_the_clock_delete_only_one_snapshot_each():
 # --- the record
 
 
+def test_a_guest_with_a_local_file_is_restored_only_if_it_must_stay_on_its_host():
+    tie = definitions.Obstacle.LOCAL_FILE.format("varstore", "/vars")
+    guest, intent = Guest(replace(definitions.parse(domain_xml("/old")), obstacle=tie), home=2), Restoring("id", ())
+    with pytest.raises(ClusterError, match=r"/vars.*--hosts"):
+        rules.restoring(guest, intent)
+    assert rules.restoring(replace(guest, hosts=(2,)), intent).restoring, "GUEST-4"
+
+
 def test_no_start_comes_between_the_intent_and_the_new_definition():
     old, new = (definitions.parse(domain_xml(path)) for path in ("/old", "/new"))
     guest, intent = Guest(old, home=1), Restoring("id", ("data",))

@@ -24,7 +24,7 @@ from corral.guests.adapters import systemd
 from corral.snapshots.durable import write_durably
 from corral.snapshots.paths import exists
 
-HOOK: Final = Path("/etc/libvirt/hooks/qemu.d/corral")
+HOOK: Final = Path(hook.HOOK)
 SOCKET: Final = Path("/run/corral-guests/hook")
 LAST_XML: Final = Path("/run/corral-guests/last")  # The hook keeps the XML with which each QEMU has ended here.
 REMOVED: Final = Path(hook.STATE, "hook-removed")  # This has the reason, and keeps the hook away over a reboot.

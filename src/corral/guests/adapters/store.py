@@ -117,6 +117,8 @@ class Store:
         self._neighbours: Final[dict[str, set[str]]] = {}
         # Each set of datastores has its own threads, so that one that hangs delays only its own guests.
         self._for_images: Final = defaultdict[frozenset[str], Threads](lambda: Threads(4))
+        # The image of an unprotected guest can hang by itself, if a host without paths has it.
+        self._for_unprotected: Final = defaultdict[frozenset[str], Threads](lambda: Threads(4))
         self._searches: Final = Searches(self._image_lists)
         self._for_image_list_of: Final = defaultdict[int, Threads](lambda: Threads(1))
         self._with_image_lists: list[int] = []  # These nodes have an image list.
@@ -296,7 +298,7 @@ class Store:
         return await in_thread(images.examine)(definition, places, in_use)
 
     async def all_files(self, definition: Definition, places: Mapping[str, str]) -> frozenset[str]:
-        return await self._for_images[images.likely_datastores(definition, places)](images.all_files)(definition)
+        return await self._for_unprotected[images.likely_datastores(definition, places)](images.all_files)(definition)
 
     async def is_successor(self, new: Definition, guest: Guest, places: Mapping[str, str]) -> bool:
         return await self._for_images[images.likely_datastores(new, places)](images.is_successor)(new, guest)

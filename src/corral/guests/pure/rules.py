@@ -225,6 +225,8 @@ def restoring(guest: Guest, intent: Restoring, earlier: Definition | None = None
         raise ClusterError(guest.restoring.text)
     if guest.moving:
         raise ClusterError(moves.MOVING)
+    if guest.restarts_at_home and not guest.is_pinned:  # A restore lets any host become its home.
+        raise ClusterError(f"{guest.obstacle}; first name only its host with `corral guest protect --hosts`")
     return replace(guest, restoring=intent)
 
 
