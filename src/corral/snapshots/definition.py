@@ -77,8 +77,9 @@ class Definition(msgspec.Struct, frozen=True):
     `stored_digest` is the digest of such a persistent definition, if the present home has it. It is also set if that
     lacks only a disk that is no file, which `stored_disks` cannot express.
 
-    `was_running` is set if the home has read this definition from the running guest, and no stop on purpose has
-    followed. Its block jobs then wrote to the files in `mirrors`, and its backup to those in `running_backup`."""
+    `was_running` is set if the home has read this definition from the running guest, or has failed after it was allowed
+    to start it, and no stop on purpose has followed. Its block jobs then wrote to the files in `mirrors`, and its
+    backup to those in `running_backup`."""
 
     uuid: str
     name: str

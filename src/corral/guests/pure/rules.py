@@ -164,6 +164,9 @@ def ended(guest: Guest, runner: Runner, end: End, label: Label, reporter: Host |
     """Removes a host whose QEMU has certainly ended from a guest's record, and decides whether the guest should start
     again. If the guest is later found running on another host, `running` corrects that decision. `reporter` is the
     announcement of that host."""
+    if end is End.LOST and guest.home == runner.node and not guest.definition.doubt:  # GUEST-4
+        # The host may have failed before it has recorded that the guest runs.
+        guest = replace(guest, definition=replace(guest.definition, was_running=True))
     if end is End.LOST and not runner.is_watched:
         end = End.UNKNOWN
     if end is End.UNKNOWN and runner.is_incoming:
