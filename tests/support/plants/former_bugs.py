@@ -30,7 +30,8 @@ BUGS = {
         "CRASH-FSCK", lostwrites, "_is_newer", "differs_only_in_times(logged, dinode)", "False"
     ),
     "a_lost_packet_counts_as_a_firewall": Bug("firewalls", PortTests, "_connect_ns", "CONNECT_MIN_NS", "SECOND"),
-    "a_start_is_not_noted_before_its_host_fails": Bug("GUEST-4", rules, "ended", "was_running=True", ""),
+    "a_start_is_not_noted_before_its_host_fails": Bug("GUEST-4", rules, "_with_unrecorded_run", "was_running=True", ""),
+    "a_source_stays_the_home": Bug("GUEST-4", rules, "_with_unrecorded_run", " or may_have_moved", ""),
     # These two were bugs of a checker and of a workload.
     "allowed_writers_count_as_fenced": Bug("FENCE-14", keys_pair.Host, "go_alone", "pair.barred.discard(self.me)", "0"),
     "a_full_quota_counts_as_a_failure": Bug(

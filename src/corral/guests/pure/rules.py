@@ -160,13 +160,26 @@ def may_have_unknown_copy(guest: Guest, seen: ImageList) -> bool:
     return not is_reported and (seen.unprotected is not None or not seen.at)
 
 
+def _with_unrecorded_run(guest: Guest, runner: Runner, end: End) -> Guest:
+    """Returns the record of a guest whose host may have failed before it has recorded that the guest runs there. The
+    guest may have switched to other images by then, so the next start must search for them (GUEST-4). A home does not
+    search, so the source of such a migration stops being the home."""
+    if guest.definition.doubt:
+        return guest
+    is_home = guest.home == runner.node
+    may_have_moved = not guest.runners_beside(runner.node) and not guest.definition.obstacle
+    if end is End.LOST and (is_home or may_have_moved):
+        return with_home(replace(guest, definition=replace(guest.definition, was_running=True)), runner.node)
+    if end is End.MIGRATED and is_home and runner.has_successor and may_have_moved:  # That successor has ended already.
+        return with_home(guest, 0)
+    return guest
+
+
 def ended(guest: Guest, runner: Runner, end: End, label: Label, reporter: Host | None = None) -> Guest:
     """Removes a host whose QEMU has certainly ended from a guest's record, and decides whether the guest should start
     again. If the guest is later found running on another host, `running` corrects that decision. `reporter` is the
     announcement of that host."""
-    if end is End.LOST and guest.home == runner.node and not guest.definition.doubt:  # GUEST-4
-        # The host may have failed before it has recorded that the guest runs.
-        guest = replace(guest, definition=replace(guest.definition, was_running=True))
+    guest = _with_unrecorded_run(guest, runner, end)
     if end is End.LOST and not runner.is_watched:
         end = End.UNKNOWN
     if end is End.UNKNOWN and runner.is_incoming:

@@ -132,5 +132,5 @@ class Admission:
         in_use = service.records.disks_beside(given.uuid)
         if reason := await service.store.doubt(files, in_use):
             return reason
-        may_be_behind = guest.home not in (0, service.me.node)
+        may_be_behind = guest.home != service.me.node
         return await service.recorder.newer_image(guest, in_use) if may_be_behind else ""
