@@ -162,10 +162,8 @@ def beside_a_host_without_paths(stage: Stage) -> None:
     mail = XML.replace("web", "mail")
     rig.run(lost, f'truncate -s 1M {lun}/mail.raw; echo "{mail}" | virsh define /dev/stdin; virsh start mail', 300)
     rig.run(third, f"mkdir -p {lun}/kept; echo 1 > {lun}/kept/a.raw; corral snapshot create {lun}/kept before", 300)
-    stage.writers.stop()  # Writes that need the resource groups of that host would still wait.
     stage.corral.wait_for_words(third, "guest list", "^mail +running")
     rig.run(lost, f"systemd-run --unit reader sh -c 'while sleep 0.2; do cat {lun}/.guests/*-* > /dev/null; done'")
-    time.sleep(12)  # GFS-212
     stage.may_fail(lost)
     rig.cut_paths(lost)
     began = time.time()
@@ -200,7 +198,6 @@ def beside_a_host_without_paths(stage: Stage) -> None:
         rig.attempt(lost, "systemctl stop reader; systemctl reset-failed reader")
         stage.corral.wait_served(lost)
         rig.attempt(lost, "virsh destroy mail; virsh undefine mail")
-        stage.writers.resume()
     rig.run(third, f"for name in before during; do corral snapshot delete --yes {lun}/kept $name; done", 300)
     rig.run(third, f"rm -r {lun}/kept {lun}/mail.raw")
 
