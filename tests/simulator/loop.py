@@ -17,6 +17,7 @@ import asyncio
 import gc
 import math
 import sys
+import warnings
 from asyncio import events
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Coroutine
@@ -402,12 +403,14 @@ class SimLoop(asyncio.BaseEventLoop):
         self.die()
         self._closed = True
         tasks, self._tasks = self._tasks, []
-        for task in tasks:
-            if not task.done():
-                task._log_destroy_pending = False  # type: ignore[attr-defined]
-                coroutine = task.get_coro()
-                if coroutine is not None:
-                    _close(coroutine)  # type: ignore[arg-type]
+        with warnings.catch_warnings():  # A handler may make a coroutine, which this closed loop cannot begin.
+            warnings.filterwarnings("ignore", "coroutine .* was never awaited")
+            for task in tasks:
+                if not task.done():
+                    task._log_destroy_pending = False  # type: ignore[attr-defined]
+                    coroutine = task.get_coro()
+                    if coroutine is not None:
+                        _close(coroutine)  # type: ignore[arg-type]
         for generator in self._kept:
             _close(generator.aclose())
 
